@@ -27,13 +27,15 @@ use crate::{command_line::external_subcommands::ExternalSubcommand, supervisor::
 pub(crate) const GATEWAY: ExternalSubcommand = ExternalSubcommand {
     program: "sequor-gateway",
     source: "tools/gateway",
-    purpose: "serves streams over HTTP, the etcd API and the web UI",
+    purpose: "serves streams over HTTP, the etcd API, Kafka's protocol and the web UI",
 };
 
 /// The default listen address, and the environment variable that overrides it.
 const LISTEN: (&str, &str) = ("127.0.0.1:4437", "SEQUOR_GATEWAY_LISTEN");
 /// The default listen address for etcd clients.
 const DEFAULT_ETCD_ADDRESS: &str = "127.0.0.1:2379";
+/// The default listen address for Kafka clients, and the environment variable that overrides it.
+const KAFKA_LISTEN: (&str, &str) = ("127.0.0.1:9092", "SEQUOR_KAFKA_LISTEN");
 /// Timeout for the gateway to start listening.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between two checks whether the gateway is listening.
@@ -55,10 +57,12 @@ Examples:
 /// The gateway process of a development cluster. It exits with this process.
 #[derive(Debug)]
 pub(crate) struct DevGateway {
-    command: [OsString; 7],
+    command: Vec<OsString>,
     /// The gateway's listen addresses. The first is meant for HTTP streams and the last for etcd clients, but each
     /// serves both.
     addresses: Vec<String>,
+    /// The address for Kafka clients, if the gateway serves them.
+    pub(crate) kafka_address: Option<String>,
     process: Child,
 }
 
@@ -75,9 +79,9 @@ impl DevGateway {
         is_default_dir: bool,
         global: &GlobalArgs,
     ) -> Result<(Option<Self>, Option<String>), CliError> {
-        let configured = env::var(LISTEN.1).ok().filter(|configured| !configured.is_empty());
+        let configured = |variable| env::var(variable).ok().filter(|configured| !configured.is_empty());
         let default_addresses = || is_default_dir.then(|| format!("{},{DEFAULT_ETCD_ADDRESS}", LISTEN.0));
-        let Some(wanted) = configured.or_else(default_addresses) else { return Ok((None, None)) };
+        let Some(wanted) = configured(LISTEN.1).or_else(default_addresses) else { return Ok((None, None)) };
         let Some(program) = GATEWAY.sibling_path() else {
             let ExternalSubcommand { program, purpose, .. } = GATEWAY;
             let warning = format!("{program}, which {purpose}, is not installed: {}", GATEWAY.install_hint());
@@ -85,11 +89,9 @@ impl DevGateway {
         };
         let (mut addresses, mut in_use) = (Vec::new(), Vec::new());
         for address in wanted.split(',') {
-            let is_in_use =
-                timeout(STARTUP_TIMEOUT, TcpStream::connect(address)).await.is_ok_and(|it| it.is_ok());
-            if is_in_use { &mut in_use } else { &mut addresses }.push(address.to_owned());
+            if is_in_use(address).await { &mut in_use } else { &mut addresses }.push(address.to_owned());
         }
-        let warning = (!in_use.is_empty()).then(|| {
+        let mut warning = (!in_use.is_empty()).then(|| {
             format!(
                 "another program is using {}. Set {} to choose other addresses",
                 in_use.join(" and "),
@@ -101,7 +103,23 @@ impl DevGateway {
         }
         let (listen, context) = (addresses.join(",").into(), absolute(dir.context())?.into());
         let (program, dev) = (program.into_os_string(), absolute(dir.path())?.into());
-        let command = [program, "--listen".into(), listen, "--context".into(), context, "--dev".into(), dev];
+        let mut command =
+            vec![program, "--listen".into(), listen, "--context".into(), context, "--dev".into(), dev];
+        let mut kafka_address =
+            configured(KAFKA_LISTEN.1).or_else(|| is_default_dir.then(|| KAFKA_LISTEN.0.into()));
+        if let Some(address) = kafka_address.take() {
+            // Clients bootstrap from `localhost`, which may resolve to an IPv6 address where another broker listens.
+            if is_in_use(&address.replace("127.0.0.1", "localhost")).await {
+                let text = format!(
+                    "Kafka clients are not served, because another program is using {address}. Set {} to choose \
+                     another address",
+                    KAFKA_LISTEN.1
+                );
+                warning = Some(warning.into_iter().chain([text]).collect::<Vec<_>>().join(". "));
+            } else {
+                command.extend(["--kafka-listen".into(), kafka_address.insert(address).as_str().into()]);
+            }
+        }
         let mut process = launch(&command, global)?;
         let listens = async {
             while TcpStream::connect(&addresses[addresses.len() - 1]).await.is_err() {
@@ -113,7 +131,7 @@ impl DevGateway {
             // The gateway has printed its own error.
             _ = process.wait() => true,
         };
-        Ok(((!has_exited).then_some(Self { command, addresses, process }), warning))
+        Ok(((!has_exited).then_some(Self { command, addresses, kafka_address, process }), warning))
     }
 
     /// Returns the URL for etcd clients.
@@ -148,9 +166,14 @@ impl DevGateway {
     }
 }
 
+/// Returns whether a program accepts connections at this address.
+async fn is_in_use(address: &str) -> bool {
+    timeout(STARTUP_TIMEOUT, TcpStream::connect(address)).await.is_ok_and(|connected| connected.is_ok())
+}
+
 fn launch(argv: &[OsString], global: &GlobalArgs) -> Result<Child, CliError> {
     let mut command = Command::from(die_with_parent(argv, true).map_err(cannot("start the gateway"))?);
     // Stdout is reserved for the cluster's single line of JSON.
     command.stdin(Stdio::null()).stdout(Stdio::null()).envs(logging::env_vars(global)?);
-    command.kill_on_drop(true).spawn().map_err(cannot("start the gateway"))
+    command.env_remove(KAFKA_LISTEN.1).kill_on_drop(true).spawn().map_err(cannot("start the gateway"))
 }

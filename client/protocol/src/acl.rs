@@ -36,6 +36,8 @@ pub enum AclRule {
     Admin,
     /// Allows listing producers, leases, locks, groups, jobs and ACL rules.
     ReadState,
+    /// Allows compacting the old versions of all keys.
+    Compact,
     /// Allows reading all records.
     ReadLog,
     /// Allows appending records as an anonymous producer.
@@ -132,6 +134,8 @@ pub enum AclPermission {
     Everything,
     /// Permission to list producers and leases.
     ReadState,
+    /// Permission to compact the old versions of all keys.
+    Compact,
     /// Permission to read all records.
     ReadLog,
     /// Permission to append records as an anonymous producer.
@@ -156,9 +160,9 @@ pub enum AclPermission {
 #[error(
     "`{0}` is not a valid ACL rule. Rules are `admin`, `read state`, `read log`, `append log`, `append \
      producer:NAME`, `read topic:NAME`, `append topic:NAME`, `manage topic:NAME`, `read keys:PREFIX`, `write \
-     keys:PREFIX`, `read stream:NAME`, `write stream:NAME`, `cron`, and `lock`, `group`, `topic-group`, `ids`, `job`, \
-     `migrate`, `capture`, `reboot-lock` or `impersonate` with a NAME. Quotas are `limit requests:N/s`, `limit \
-     bytes:NMB/s`, `limit connections:N`, `limit leases:N` and `limit keys:NMB`"
+     keys:PREFIX`, `read stream:NAME`, `write stream:NAME`, `compact`, `cron`, and `lock`, `group`, `topic-group`, \
+     `ids`, `job`, `migrate`, `capture`, `reboot-lock` or `impersonate` with a NAME. Quotas are `limit requests:N/s`, \
+     `limit bytes:NMB/s`, `limit connections:N`, `limit leases:N` and `limit keys:NMB`"
 )]
 pub struct ParseAclRuleError(String);
 
@@ -362,6 +366,7 @@ impl AclRule {
                 let keys = KeyRange::between(&b"\0"[..], &b"\x01"[..]);
                 return vec![AclPermission::ReadState, AclPermission::Keys { keys, write: false }];
             }
+            Self::Compact => return vec![AclPermission::Compact],
             Self::ReadLog => return vec![AclPermission::ReadLog],
             Self::AppendLog => return vec![AclPermission::AppendLog],
             Self::Append(names) => return vec![AclPermission::Producers(names.clone())],
@@ -421,6 +426,7 @@ impl AclRule {
         let (first, write) = match grant {
             AclPermission::Everything => return Self::Admin,
             AclPermission::ReadState => return Self::ReadState,
+            AclPermission::Compact => return Self::Compact,
             AclPermission::ReadLog => return Self::ReadLog,
             AclPermission::AppendLog => return Self::AppendLog,
             AclPermission::Producers(names) => {
@@ -503,6 +509,7 @@ impl fmt::Display for AclRule {
         match self {
             Self::Admin => f.write_str("admin"),
             Self::ReadState => f.write_str("read state"),
+            Self::Compact => f.write_str("compact"),
             Self::ReadLog => f.write_str("read log"),
             Self::AppendLog => f.write_str("append log"),
             Self::Append(NamePattern(names)) => write!(f, "append producer:{names}"),
@@ -532,6 +539,7 @@ impl FromStr for AclRule {
         let (keyword, on) = text.split_once(' ').unwrap_or((text, ""));
         Ok(match (keyword, on.split_once(':').unwrap_or((on, ""))) {
             ("admin", ("", "")) => Self::Admin,
+            ("compact", ("", "")) => Self::Compact,
             ("cron", ("", "")) => Self::Use(ReservedKeyspace::Cron, NamePattern(String::new())),
             ("read", ("state", "")) => Self::ReadState,
             ("read", ("log", "")) => Self::ReadLog,
@@ -566,9 +574,10 @@ impl FromStr for AclRule {
 mod tests {
     use super::*;
 
-    const RULES: [&str; 22] = [
+    const RULES: [&str; 23] = [
         "admin",
         "read state",
+        "compact",
         "read log",
         "append log",
         "append producer:billing/*",

@@ -84,7 +84,12 @@ impl Client {
         self.lags_within(KeyRange::One(group.key())).await?.pop().ok_or(ConsumerError::Superseded)
     }
 
-    async fn lags_within(&self, mut keys: KeyRange) -> Result<Vec<GroupLag>, CallError> {
+    /// Returns the lag of the groups whose [keys](ConsumerGroupState::key) are in a range, sorted by name.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Client::lags`]. The client needs the permission to read only these keys.
+    pub async fn lags_within(&self, mut keys: KeyRange) -> Result<Vec<GroupLag>, CallError> {
         let mut all = Vec::new();
         loop {
             let page = self.call(ListGroupsRequest { keys: keys.clone() }).await?;

@@ -5,6 +5,8 @@
 
 pub mod address;
 pub mod cert_error;
+#[cfg(feature = "certificate")]
+pub mod certificate;
 pub mod close_codes;
 pub mod congestion;
 pub mod context_file;

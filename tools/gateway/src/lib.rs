@@ -1,6 +1,6 @@
 //! `sequor gateway`: exactly-once streams over HTTP, for programs in any language. The gateway implements the open
-//! *Durable Streams* protocol, and stores the streams as keys in the cluster. It also serves etcd's API. It is a
-//! separate binary, so that brokers need neither HTTP nor gRPC.
+//! *Durable Streams* protocol, and stores the streams as keys in the cluster. It also serves etcd's API and Kafka's
+//! protocol. It is a separate binary, so that brokers need neither HTTP nor gRPC.
 //!
 //! | module | contents |
 //! |---|---|
@@ -8,11 +8,13 @@
 //! | `streams/` | the Durable Streams protocol: storage, appends, reads, lifecycle and subscriptions |
 //! | `log/` | the log itself as a stream, and the producers that append to it |
 //! | `etcd/` | etcd's API |
+//! | `kafka/` | Kafka's protocol |
 //! | `web_ui/` | the web UI |
 //!
 //! A gateway is stateless. Any number of gateways can run, and any of them can crash at any time.
 
 mod etcd;
+mod kafka;
 mod log;
 mod server;
 mod streams;
@@ -35,7 +37,11 @@ use sequor_client::{
     protocol::{ListMembersRequest, ReadConsistency, Timeline},
 };
 use server::{
-    auth::Authenticator, dispatch::Dispatcher, per_principal_clients::UserHandleCache,
+    Protocol,
+    auth::Authenticator,
+    dispatch::Dispatcher,
+    per_principal_clients::UserHandleCache,
+    tls::{ReloadingAcceptor, TlsPaths},
     watch_limit::WATCHES_MAX,
 };
 use streams::{routes::GatewayState, write::writer::StreamWriters};
@@ -43,7 +49,11 @@ use tokio::runtime;
 use tracing_subscriber::filter::LevelFilter;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{streams::StreamStore, web_ui::WebUi};
+use crate::{
+    kafka::{AdvertisedAddress, KafkaServer},
+    streams::StreamStore,
+    web_ui::WebUi,
+};
 
 /// The default request timeout: how long an append waits for a leader before its outcome is reported as unknown. The
 /// official Durable Streams clients wait 30 s.
@@ -60,16 +70,17 @@ Examples:
        -H 'producer-id: shop' -H 'producer-epoch: 0' -H 'producer-seq: 0'
   curl 'localhost:4437/v1/stream/orders?offset=-1&live=sse'
   etcdctl --endpoints 127.0.0.1:4437 put config/mode fast
+  sequor gateway --kafka-listen 127.0.0.1:9092
   sequor gateway --listen 0.0.0.0:4437 --tls-cert gateway.pem --tls-key gateway.key --bearer-tokens tokens.txt";
 
-/// Exactly-once streams over HTTP, and etcd's API, for programs in any language.
+/// Exactly-once streams over HTTP, etcd's API and Kafka's protocol, for programs in any language.
 #[derive(Debug, Parser)]
 #[command(name = "sequor gateway", bin_name = "sequor gateway", version, after_help = EXAMPLES, max_term_width = 110)]
 struct Cli {
     #[command(flatten)]
     global: GlobalArgs,
 
-    /// Addresses to listen on, separated by commas. A non-loopback address requires TLS and bearer tokens.
+    /// Addresses to listen on, separated by commas. A non-loopback address requires TLS and authentication.
     #[arg(long, env = env_unless_empty("SEQUOR_GATEWAY_LISTEN"), value_name = "IP:PORT", default_value = "127.0.0.1:4437")]
     #[arg(value_delimiter = ',')]
     listen: Vec<SocketAddr>,
@@ -79,13 +90,27 @@ struct Cli {
     #[arg(long, env = env_unless_empty("SEQUOR_GATEWAY_ADVERTISE"), value_name = "URL", value_parser = parse_advertise_url)]
     advertise: Option<String>,
 
-    /// Certificate of this gateway, as a PEM file.
+    /// Address to listen on for Kafka clients, such as 127.0.0.1:9092. With bearer tokens, they use SASL PLAIN.
+    #[arg(long, env = env_unless_empty("SEQUOR_KAFKA_LISTEN"), value_name = "IP:PORT")]
+    kafka_listen: Option<SocketAddr>,
+
+    /// The address to advertise to Kafka clients. Each gateway needs its own. Default: the listen address, with this
+    /// machine's host name in place of 0.0.0.0.
+    #[arg(long, env = env_unless_empty("SEQUOR_KAFKA_ADVERTISE"), value_name = "HOST:PORT", requires = "kafka_listen")]
+    kafka_advertise: Option<AdvertisedAddress>,
+
+    /// Certificate of this gateway, as a PEM file. New connections use a renewed one without a restart.
     #[arg(long, value_name = "FILE", requires = "tls_key", value_hint = ValueHint::FilePath)]
     tls_cert: Option<PathBuf>,
 
     /// Private key of the certificate, as a PEM file.
     #[arg(long, value_name = "FILE", requires = "tls_cert", value_hint = ValueHint::FilePath)]
     tls_key: Option<PathBuf>,
+
+    /// CAs of client certificates, as a PEM file. The common name of such a certificate is a principal, whose ACL
+    /// applies. Requests with neither a certificate nor a bearer token are rejected.
+    #[arg(long, value_name = "FILE", requires = "tls_cert", value_hint = ValueHint::FilePath)]
+    tls_client_ca: Option<PathBuf>,
 
     /// File with a name and a bearer token on each line. Requests without one of these tokens are rejected. The ACL of
     /// the token's name applies.
@@ -103,7 +128,7 @@ struct Cli {
     max_watches: u16,
 
     /// The directory of the `sequor dev` that starts this gateway. Enables the control buttons in the web UI.
-    #[arg(long, value_name = "DIR", hide = true, conflicts_with = "bearer_tokens")]
+    #[arg(long, value_name = "DIR", hide = true, conflicts_with_all = ["bearer_tokens", "tls_client_ca"])]
     dev: Option<PathBuf>,
 }
 
@@ -145,16 +170,20 @@ pub fn main() -> ExitCode {
 }
 
 async fn run(cli: Cli) -> Result<(), CliError> {
-    let public = cli.listen.iter().find(|address| !address.ip().is_loopback());
-    if let Some(public) = public.filter(|_| cli.tls_cert.is_none() || cli.bearer_tokens.is_none()) {
+    let public = cli.listen.iter().chain(&cli.kafka_listen).find(|address| !address.ip().is_loopback());
+    if let Some(public) = public
+        .filter(|_| cli.tls_cert.is_none() || cli.bearer_tokens.is_none() && cli.tls_client_ca.is_none())
+    {
         return Err(CliExitCode::Usage.because(format!(
-            "{public} is reachable from other machines: pass --tls-cert, --tls-key and --bearer-tokens, or listen \
-             on 127.0.0.1"
+            "{public} is reachable from other machines: pass --tls-cert, --tls-key and either --bearer-tokens or \
+             --tls-client-ca, or listen on 127.0.0.1"
         )));
     }
     let tls = match (&cli.tls_cert, &cli.tls_key) {
         (Some(cert), Some(key)) => {
-            Some(server::tls(cert, key).context(|| "cannot use the certificate".to_owned())?)
+            let paths =
+                TlsPaths { cert: cert.clone(), key: key.clone(), client_ca: cli.tls_client_ca.clone() };
+            Some(ReloadingAcceptor::new(paths).context(|| "cannot use the certificate".to_owned())?)
         }
         _ => None,
     };
@@ -162,6 +191,7 @@ async fn run(cli: Cli) -> Result<(), CliError> {
         Some(path) => {
             Authenticator::with_tokens(path).context(|| "cannot load the bearer tokens".to_owned())?
         }
+        None if cli.tls_client_ca.is_some() => Authenticator::without_tokens(),
         None => Authenticator::default(),
     };
     let mut stop = ShutdownSignalListener::listen()?;
@@ -170,13 +200,21 @@ async fn run(cli: Cli) -> Result<(), CliError> {
         config.request_timeout = REQUEST_TIMEOUT;
     }
     let scheme = if tls.is_some() { "https" } else { "http" };
+    // `sequor dev` waits for the last HTTP address, so this one is bound first.
+    let kafka_listener =
+        match cli.kafka_listen {
+            Some(address) => Some(server::listen(address).await.context(|| {
+                format!("cannot listen on {address}: choose another address with --kafka-listen")
+            })?),
+            None => None,
+        };
     let (mut listeners, mut addresses) = (Vec::new(), Vec::new());
     for address in &cli.listen {
         let (listener, address) = server::listen(*address).await.context(|| {
             format!("cannot listen on {address}: choose another address with --listen. Note that `sequor dev` also \
                  runs a gateway")
         })?;
-        listeners.push(listener);
+        listeners.push((listener, Protocol::Http));
         addresses.push(address);
     }
     let (first, last) = (addresses[0], addresses[addresses.len() - 1]);
@@ -185,9 +223,17 @@ async fn run(cli: Cli) -> Result<(), CliError> {
         _ = stop.next() => return Ok(()),
         connected = connect(&config) => connected?,
     };
+    let mut kafka = None;
+    if let Some((listener, address)) = kafka_listener {
+        let default = || advertised_host(address).parse().expect("it has a host and a port");
+        let advertised = cli.kafka_advertise.unwrap_or_else(default);
+        let server = KafkaServer::start(&config, auth.clone(), advertised.clone(), timeline).await?;
+        listeners.push((listener, Protocol::Kafka(Arc::clone(kafka.insert(server)))));
+        buffered_stdout::notice("sequor gateway", &format!("Kafka clients connect to {advertised}"));
+    }
     let (streams, writers) =
         (StreamStore::new(client.clone(), timeline, cli.max_watches, None), StreamWriters::default());
-    let allows_remote = public.is_some() || cli.bearer_tokens.is_some();
+    let allows_remote = auth.is_required();
     tokio::spawn(streams::subscriptions::run_notifier(streams.clone(), writers.clone(), allows_remote));
     tokio::spawn(streams::lifecycle::expiry::run_cleanup(streams.clone()));
     let (long_poll, is_secure, body_memory) =
@@ -212,6 +258,9 @@ async fn run(cli: Cli) -> Result<(), CliError> {
         &format!("the web UI is at {scheme}://{}/", advertised_host(first)),
     );
     server::serve(listeners, dispatcher, tls, stop.next()).await;
+    if let Some(kafka) = kafka {
+        kafka.close().await;
+    }
     client.close_without_flush().await;
     Ok(())
 }

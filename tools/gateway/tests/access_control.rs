@@ -62,7 +62,7 @@ pub(crate) async fn start_with_tokens(
     (Gateway::start_with(cluster, &args), Http::new(), admin)
 }
 
-fn rules(text: &str) -> Vec<AclRule> {
+pub(crate) fn rules(text: &str) -> Vec<AclRule> {
     text.split(", ").map(|rule| rule.parse().unwrap()).collect()
 }
 

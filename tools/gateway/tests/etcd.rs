@@ -456,6 +456,8 @@ async fn acls_apply_to_every_key_including_keys_attached_to_a_lease() {
     let rejected = ops.watch(read()).await.next().await;
     assert!(rejected["cancel_reason"].as_str().unwrap().contains("code = PermissionDenied"), "{rejected}");
     assert_eq!(ops.call("lease/timetolive", lease.clone()).await.unwrap()["grantedTTL"], "600");
+    admin.allow("ops", &[AclRule::Compact]).await.unwrap();
+    ops.call("kv/compaction", json!({ "revision": 2 })).await.unwrap();
     shop.call("lease/revoke", lease.clone()).await.unwrap();
     assert_eq!(shop.call("lease/revoke", lease).await.unwrap_err(), "etcdserver: requested lease not found");
 }

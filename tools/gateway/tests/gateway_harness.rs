@@ -29,6 +29,8 @@ pub(crate) struct Gateway {
     process: Child,
     /// The gateway's base URL: `http://127.0.0.1:PORT`.
     pub(crate) url: String,
+    /// The advertised address for Kafka clients, if the gateway serves them.
+    pub(crate) kafka_address: Option<String>,
 }
 
 impl Gateway {
@@ -63,14 +65,18 @@ impl Gateway {
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(process.stderr.take().unwrap()).lines();
+        let mut kafka_address = None;
         let ready = lines.find_map(|line| {
             let line = line.unwrap();
+            if let Some((_, address)) = line.split_once("Kafka clients connect to ") {
+                kafka_address = Some(address.to_owned());
+            }
             let url = line.split("streams are at ").nth(1)?.strip_suffix("/v1/stream/NAME")?.to_owned();
             Some(url)
         });
         let url = ready.expect("the gateway prints its URL");
         std::thread::spawn(move || lines.map_while(Result::ok).for_each(|line| eprintln!("gateway: {line}")));
-        Self { process, url }
+        Self { process, url, kafka_address }
     }
 
     /// Sends a signal to the process, to pause or resume it.

@@ -119,6 +119,9 @@ impl Operation {
                 SessionPurpose::Lock => AclRule::Use(ReservedKeyspace::Lock, "*".into()),
                 SessionPurpose::Lease => AclRule::Write(String::new()),
             }),
+            Self::Retain(request) if request.history_ms.is_none() => {
+                RequiredPermission::Grant(AclPermission::Compact)
+            }
             Self::Retain(_) | Self::Trim(_) | Self::ChangeMember(_) => RequiredPermission::EVERYTHING,
             // Clients cannot send these operations.
             Self::EndSession(_)

@@ -3,7 +3,7 @@
 //! In JSON, each message of a stream is sent as one line and as one HTTP chunk, because some clients split messages by
 //! line and others by chunk.
 
-use std::{convert::Infallible, future::ready, marker::PhantomData};
+use std::{convert::Infallible, future::ready, io::Read as _, marker::PhantomData};
 
 use axum::{
     body::Body,
@@ -12,6 +12,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use bytes::{Buf as _, BufMut as _, Bytes};
+use flate2::bufread::GzDecoder;
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
@@ -21,7 +22,7 @@ use hyper::body::Frame;
 use serde_json::{Deserializer, Value, json};
 use tonic::{
     Code, Status, Streaming,
-    codec::{BufferSettings, Codec},
+    codec::{BufferSettings, Codec, CompressionEncoding},
     server::Grpc,
 };
 use tonic_prost::{ProstDecoder, ProstEncoder};
@@ -127,13 +128,13 @@ impl WireEncoding {
 ///
 /// Unary calls bypass tonic's streams, which took an eighth of the gateway's CPU time.
 async fn decode_unary<Q: EtcdMessage>(body: Body) -> Result<Q> {
+    let exceeds_limit =
+        || Status::resource_exhausted(format!("the request exceeds the limit of {REQUEST_BYTES_MAX} bytes"));
     let mut bytes = Limited::new(body, PREFIX_BYTES + REQUEST_BYTES_MAX)
         .collect()
         .await
         .map_err(|error| match error.is::<LengthLimitError>() {
-            true => Status::resource_exhausted(format!(
-                "the request exceeds the limit of {REQUEST_BYTES_MAX} bytes"
-            )),
+            true => exceeds_limit(),
             false => Status::cancelled(error.to_string()),
         })?
         .to_bytes();
@@ -141,7 +142,18 @@ async fn decode_unary<Q: EtcdMessage>(body: Body) -> Result<Q> {
         (Ok(0), Ok(length)) if length as usize == bytes.len() => {
             Q::decode(bytes).map_err(|error| Status::internal(error.to_string()))
         }
-        (Ok(1), _) => Err(Status::unimplemented("sequor does not support compressed requests")),
+        (Ok(1), Ok(length)) if length as usize == bytes.len() => {
+            let mut message = Vec::new();
+            match GzDecoder::new(&bytes[..]).take(REQUEST_BYTES_MAX as u64 + 1).read_to_end(&mut message) {
+                Ok(..=REQUEST_BYTES_MAX) => {
+                    Q::decode(Bytes::from(message)).map_err(|error| Status::internal(error.to_string()))
+                }
+                Ok(_) => Err(exceeds_limit()),
+                Err(_) => Err(Status::unimplemented(
+                    "the request is not compressed with gzip, the only supported encoding",
+                )),
+            }
+        }
         _ => Err(Status::internal("the call does not contain exactly one complete request")),
     }
 }
@@ -170,7 +182,9 @@ async fn serve_grpc_stream<Q: EtcdMessage, A: EtcdMessage>(
             requests,
         ))))
     });
-    let mut server = Grpc::new(Protobuf(PhantomData)).max_decoding_message_size(REQUEST_BYTES_MAX);
+    let mut server = Grpc::new(Protobuf(PhantomData))
+        .accept_compressed(CompressionEncoding::Gzip)
+        .max_decoding_message_size(REQUEST_BYTES_MAX);
     server.streaming(service, request).await.map(Body::new)
 }
 
@@ -247,4 +261,28 @@ fn decode_json_stream<Q: EtcdMessage>(body: Body) -> EtcdMessageStream<Q> {
         }
     };
     stream::try_unfold((body.into_data_stream(), Vec::new()), next).boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::{Compression, bufread::GzEncoder};
+    use prost::Message as _;
+
+    use super::*;
+    use crate::etcd::messages::RangeRequest;
+
+    async fn decode_gzipped(key_bytes: usize) -> Result<usize> {
+        let message =
+            RangeRequest { key: vec![b'k'; key_bytes].into(), ..RangeRequest::default() }.encode_to_vec();
+        let mut compressed = Vec::new();
+        GzEncoder::new(&message[..], Compression::fast()).read_to_end(&mut compressed).unwrap();
+        let body = [&[1][..], &(compressed.len() as u32).to_be_bytes(), &compressed].concat();
+        Ok(decode_unary::<RangeRequest>(body.into()).await?.key.len())
+    }
+
+    #[tokio::test]
+    async fn a_request_is_decompressed_up_to_the_limit() {
+        assert_eq!(decode_gzipped(1000).await.unwrap(), 1000);
+        assert_eq!(decode_gzipped(REQUEST_BYTES_MAX).await.unwrap_err().code(), Code::ResourceExhausted);
+    }
 }

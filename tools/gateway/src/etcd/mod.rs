@@ -162,10 +162,10 @@ impl EtcdCall {
                 let (auth, peer) = (auth.clone(), peer.clone());
                 Box::pin(encoding.unary(request, |message| authenticate(own, auth, peer, message))).await
             }
-            name => match caller_context(own, auth, gateway, request.headers()).await {
+            name => match caller_context(own, auth, gateway, peer, request.headers()).await {
                 Ok(ctx) => {
                     peer.mark_authenticated();
-                    AuthenticatedCall { ctx, encoding, request }.dispatch(name, auth.has_tokens()).await
+                    AuthenticatedCall { ctx, encoding, request }.dispatch(name, auth.is_required()).await
                 }
                 Err(status) => encoding.error_response(status),
             },
@@ -173,21 +173,25 @@ impl EtcdCall {
     }
 }
 
-/// Authenticates a request by its token and returns the caller's context. `own` is the context with the gateway's own
+/// Authenticates a request by its token or certificate, and returns the caller's context. `own` is the context with the gateway's own
 /// permissions.
 async fn caller_context(
     own: CallContext,
     auth: &Authenticator,
     gateway: &GatewayState,
+    peer: &ConnectionAuth,
     headers: &HeaderMap,
 ) -> Result<CallContext> {
-    if !auth.has_tokens() {
+    if !auth.is_required() {
         return Ok(own);
     }
     let token = headers.get("token").or_else(|| headers.get(header::AUTHORIZATION));
-    let token = token.and_then(|token| token.to_str().ok()).ok_or_else(|| invalid("user name is empty"))?;
-    let caller = auth.find_principal(token.strip_prefix("Bearer ").unwrap_or(token));
-    let caller = caller.ok_or_else(|| error(Code::Unauthenticated, "invalid auth token"))?;
+    let caller = match token.and_then(|token| token.to_str().ok()) {
+        Some(token) => auth
+            .find_principal(token.strip_prefix("Bearer ").unwrap_or(token))
+            .ok_or_else(|| error(Code::Unauthenticated, "invalid auth token"))?,
+        None => peer.certified_user(headers).ok_or_else(|| invalid("user name is empty"))?,
+    };
     let streams = Box::pin(gateway.user_handles.streams(&caller)).await.map_err(|_| no_leader())?;
     let (watches, user) = (streams.shared.watches.clone(), Arc::clone(&streams.shared.etcd));
     Ok(CallContext { kv: streams.kv().clone(), watches, user, ..own })
@@ -201,7 +205,7 @@ async fn authenticate(
     peer: ConnectionAuth,
     message: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {
-    if !auth.has_tokens() {
+    if !auth.is_required() {
         return Err(error(Code::FailedPrecondition, "authentication is not enabled"));
     }
     if auth.find_principal(&message.password).is_none_or(|owner| *owner.0 != message.name) {
@@ -285,7 +289,7 @@ struct AuthenticatedCall {
 }
 
 impl AuthenticatedCall {
-    async fn dispatch(self, name: &str, has_tokens: bool) -> Response {
+    async fn dispatch(self, name: &str, is_auth_enabled: bool) -> Response {
         let hint = match name {
             "KV/Range" => return self.unary(range::range).await,
             "KV/RangeStream" => return self.server_stream(range::stream).await,
@@ -316,7 +320,7 @@ impl AuthenticatedCall {
                 let status = move |ctx: CallContext, Empty {}| async move {
                     Ok(AuthStatusResponse {
                         header: ctx.current_header().await?,
-                        enabled: has_tokens,
+                        enabled: is_auth_enabled,
                         auth_revision: 1,
                     })
                 };

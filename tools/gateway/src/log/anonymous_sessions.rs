@@ -1,5 +1,5 @@
-//! The sessions that append requests without a `Producer-Id`. A session has one request in flight, so a rejected
-//! request leaves no gap in the sequence numbers of the others.
+//! The sessions that append for HTTP and Kafka clients that are not idempotent. A session has one request in flight, so
+//! a rejected request leaves no gap in the sequence numbers of the others.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -7,17 +7,15 @@ use std::{
 };
 
 use sequor_client::{
-    Client,
+    CallError, Client,
     protocol::{
-        Acks, AppendRequest, AppendResponse, Instance, OpenSessionRequest, ProducerInfo, SessionPurpose,
-        Token, batch::BatchBuilder,
+        Acks, AppendRequest, AppendResponse, Instance, OpenSessionRequest, ProducerInfo, Rejection,
+        SessionPurpose, Token, batch::BatchBuilder,
     },
 };
 use tokio::sync::Semaphore;
 
-use crate::server::error_response::HttpError;
-
-/// Maximum number of concurrent appends without a `Producer-Id` per user. Others wait.
+/// Maximum number of concurrent appends per user. Others wait.
 const SESSIONS_MAX: usize = 64;
 /// The TTL of a session in milliseconds. The session is never renewed.
 const SESSION_TTL_MS: u64 = 60_000;
@@ -43,12 +41,12 @@ impl SessionPool {
     ///
     /// # Errors
     /// Fails if the brokers reject the batch, or if the outcome is unknown.
-    pub(super) async fn append(
+    pub(crate) async fn append(
         &self,
         client: &Client,
         batch: BatchBuilder,
         tokens: &[Token],
-    ) -> Result<AppendResponse, HttpError> {
+    ) -> Result<AppendResponse, CallError> {
         let _permit = self.permits.acquire().await;
         let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let reused = idle().pop().filter(|(_, opened)| opened.elapsed() < SESSION_USE);
@@ -58,18 +56,26 @@ impl SessionPool {
         };
         let batch = batch.seal(session.id, session.epoch, session.next);
         let request = AppendRequest { acks: Acks::Quorum, first_unacked: session.next, batch };
-        let result =
-            client.call_with_tokens(request, tokens.to_vec()).await.map_err(HttpError::from_call_error);
+        let result = client.call_with_tokens(request, tokens.to_vec()).await;
         session.next = session.next.plus(result.as_ref().map_or(0, |written| written.count.into()));
-        // After a 5xx, the next sequence number is unknown, or the session has ended.
-        if !result.as_ref().is_err_and(|rejection| rejection.status() >= 500) {
+        // After any other error, the next sequence number is unknown, or the session has ended.
+        if matches!(
+            result,
+            Ok(_)
+                | Err(CallError::Rejected(
+                    Rejection::PermissionDenied { .. }
+                        | Rejection::FencingTokenRequired { .. }
+                        | Rejection::TooMany { .. }
+                        | Rejection::TooLarge { .. }
+                ))
+        ) {
             idle().push((session, opened));
         }
         result
     }
 }
 
-async fn open(client: &Client) -> Result<(ProducerInfo, Instant), HttpError> {
+async fn open(client: &Client) -> Result<(ProducerInfo, Instant), CallError> {
     let (instance, opened) = (Instance(rand::random()), Instant::now());
     let request = OpenSessionRequest {
         instance,
@@ -77,5 +83,5 @@ async fn open(client: &Client) -> Result<(ProducerInfo, Instant), HttpError> {
         purpose: SessionPurpose::Writer,
         requested_id: None,
     };
-    Ok((client.call(request).await.map_err(HttpError::from_call_error)?, opened))
+    Ok((client.call(request).await?, opened))
 }

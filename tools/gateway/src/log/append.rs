@@ -37,7 +37,14 @@ impl StreamStore {
         let client = &self.shared.client;
         let batch = build_batch(name.topic(), &append.data, keys, client.wall_clock_ms())?;
         let (written, producer) = match &append.producer_seq {
-            None => (self.shared.log_sessions.append(client, batch, tokens).await?, None),
+            None => (
+                self.shared
+                    .log_sessions
+                    .append(client, batch, tokens)
+                    .await
+                    .map_err(HttpError::from_call_error)?,
+                None,
+            ),
             Some(request) => {
                 let _turn = self.shared.log_order.wait_for_turn(request).await;
                 let (written, last) = log_producer::append(client, request, &batch, tokens).await?;

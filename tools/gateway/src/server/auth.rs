@@ -3,9 +3,9 @@
 //! | the gateway listens | allowed clients |
 //! |---|---|
 //! | on loopback, without bearer tokens | programs on this machine, and web pages served from it |
-//! | anywhere, with TLS and bearer tokens | clients with one of the tokens |
+//! | anywhere, with TLS, and with bearer tokens or a client CA | clients with a token, or with a certificate of that CA |
 //!
-//! Each token belongs to a principal, whose ACL applies: see `per_principal_clients.rs`.
+//! Each token or certificate belongs to a principal, whose ACL applies: see `per_principal_clients.rs`.
 //!
 //! A browser lets any web page send requests to the loopback address. The gateway detects such requests by their
 //! headers: `Origin` names the page, `Sec-Fetch-Site` marks the request as cross-site, and `Host` has the name under
@@ -58,7 +58,7 @@ const SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 /// Authenticates requests. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Authenticator {
-    /// `None` if the gateway has no bearer tokens, and serves only this machine.
+    /// `None` if the gateway has neither bearer tokens nor a client CA, and serves only this machine.
     tokens: Option<Arc<Vec<BearerToken>>>,
 }
 
@@ -71,20 +71,54 @@ struct BearerToken {
 
 /// Records whether a connection has authenticated. Shared by all requests of the connection.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ConnectionAuth(Arc<AtomicBool>);
+pub(crate) struct ConnectionAuth {
+    is_authenticated: Arc<AtomicBool>,
+    /// The principal of the client's certificate.
+    certified: Option<AuthenticatedUser>,
+}
+
+/// Checks that a gateway can act on behalf of a principal with this name.
+pub(super) fn check_principal(name: &str) -> Result<(), String> {
+    if name == ADMINISTRATOR {
+        return Err("a gateway cannot act as the administrator: give the program its own name".into());
+    }
+    if name.is_empty() || name.len() > CLIENT_NAME_BYTES_MAX || name.contains(char::is_control) {
+        return Err(format!(
+            "a name must have at most {CLIENT_NAME_BYTES_MAX} bytes, and no control characters"
+        ));
+    }
+    Ok(())
+}
 
 impl ConnectionAuth {
+    pub(crate) fn new(certified: Option<AuthenticatedUser>) -> Self {
+        Self { is_authenticated: Arc::new(certified.is_some().into()), certified }
+    }
+
+    /// Returns the principal of the client's certificate, unless a foreign web page has sent the request: a browser
+    /// presents its certificate for any page.
+    pub(crate) fn certified_user(&self, headers: &HeaderMap) -> Option<AuthenticatedUser> {
+        let is_foreign = match headers.get(SEC_FETCH_SITE) {
+            Some(site) => site != "same-origin" && site != "none",
+            None => headers.contains_key(header::ORIGIN),
+        };
+        self.certified.clone().filter(|_| !is_foreign)
+    }
     /// Records that the client has authenticated, or does not need to, so that its connection may stay open.
     pub(crate) fn mark_authenticated(&self) {
-        self.0.store(true, Ordering::Relaxed);
+        self.is_authenticated.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_authenticated(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        self.is_authenticated.load(Ordering::Relaxed)
     }
 }
 
 impl Authenticator {
+    /// Returns an authenticator that accepts only client certificates.
+    pub(crate) fn without_tokens() -> Self {
+        Self { tokens: Some(Arc::default()) }
+    }
     /// Loads a file with a name and a token on each line. Empty lines and lines that start with `#` are ignored.
     ///
     /// # Errors
@@ -106,17 +140,8 @@ impl Authenticator {
                         "a token must have at least {TOKEN_CHARACTERS_MIN} characters"
                     )));
                 }
-                [ADMINISTRATOR, _] => {
-                    return Err(invalid(
-                        "a gateway cannot act as the administrator: give the program its own name",
-                    ));
-                }
-                [name, _] if name.len() > CLIENT_NAME_BYTES_MAX || name.contains(char::is_control) => {
-                    return Err(invalid(&format!(
-                        "a name must have at most {CLIENT_NAME_BYTES_MAX} bytes, and no control characters"
-                    )));
-                }
                 [name, token] => {
+                    check_principal(name).map_err(|reason| invalid(&reason))?;
                     let digest = digest_of(token);
                     if tokens.iter().any(|known| known.digest == digest && *known.name != *name) {
                         return Err(invalid("another name has this token"));
@@ -136,7 +161,11 @@ impl Authenticator {
     }
 
     /// Authenticates a request by its headers. Returns `None` for a local request to a gateway without tokens.
-    fn authenticate(&self, headers: &HeaderMap) -> Result<Option<AuthenticatedUser>, HttpError> {
+    fn authenticate(
+        &self,
+        connection: &ConnectionAuth,
+        headers: &HeaderMap,
+    ) -> Result<Option<AuthenticatedUser>, HttpError> {
         let bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         if bytes > HEADER_BYTES_MAX {
             return Err(HttpError::new(
@@ -144,8 +173,13 @@ impl Authenticator {
                 format!("the request headers exceed the limit of {HEADER_BYTES_MAX} bytes"),
             ));
         }
-        if !self.has_tokens() {
+        if !self.is_required() {
             return self.check_local_request(headers).map(|()| None);
+        }
+        if !headers.contains_key(header::AUTHORIZATION)
+            && let Some(certified) = connection.certified_user(headers)
+        {
+            return Ok(Some(certified));
         }
         let rejected = |text| Err(HttpError::new(401, text).with_header("www-authenticate", "Bearer"));
         let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
@@ -158,7 +192,8 @@ impl Authenticator {
         }
     }
 
-    pub(crate) fn has_tokens(&self) -> bool {
+    /// Returns whether clients have to authenticate.
+    pub(crate) fn is_required(&self) -> bool {
         self.tokens.is_some()
     }
 
@@ -178,7 +213,7 @@ impl Authenticator {
     /// Rejects requests from foreign web pages if the gateway has no bearer tokens.
     pub(crate) fn check_origin(&self, request: &mut Request) -> Result<(), HttpError> {
         ensure_host_header(request);
-        if self.has_tokens() { Ok(()) } else { self.check_local_request(request.headers()) }
+        if self.is_required() { Ok(()) } else { self.check_local_request(request.headers()) }
     }
 
     fn check_local_request(&self, headers: &HeaderMap) -> Result<(), HttpError> {
@@ -219,7 +254,7 @@ impl Authenticator {
     /// Returns whether a path is exempt from bearer tokens. The web UI's files are, because a browser loads them before
     /// the user can enter a token.
     fn needs_no_token(&self, path: &str) -> bool {
-        has_own_token(path) || self.has_tokens() && web_ui::is_file(path)
+        has_own_token(path) || self.is_required() && web_ui::is_file(path)
     }
 
     /// Authenticates a request, passes it to the handler if it is allowed, and adds the security and CORS headers to
@@ -235,7 +270,7 @@ impl Authenticator {
         // A CORS preflight carries no token. Its response is the same for all paths.
         let is_preflight = request.method() == Method::OPTIONS;
         let has_producer_id = request.headers().contains_key("producer-id");
-        let caller = self.authenticate(request.headers());
+        let caller = self.authenticate(connection, request.headers());
         let name = caller.as_ref().ok().cloned().flatten();
         let mut response = match caller {
             _ if is_preflight => StatusCode::NO_CONTENT.into_response(),
@@ -350,7 +385,7 @@ mod tests {
         let authenticate = |value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::AUTHORIZATION, value.parse().unwrap());
-            auth.authenticate(&headers)
+            auth.authenticate(&ConnectionAuth::default(), &headers)
                 .map(|caller| caller.unwrap().0.to_string())
                 .map_err(|rejection| rejection.status())
         };

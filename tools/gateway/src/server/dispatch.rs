@@ -49,11 +49,11 @@ impl Dispatcher {
         Self { auth, gateway, member, subscriptions, ui }
     }
 
-    /// Returns the authentication state for a new connection. If no bearer tokens are configured, the connection starts
-    /// out authenticated.
-    pub(crate) fn new_connection(&self) -> ConnectionAuth {
-        let peer = ConnectionAuth::default();
-        if !self.auth.has_tokens() {
+    /// Returns the authentication state for a new connection. If the gateway requires no authentication, the connection
+    /// starts out authenticated.
+    pub(crate) fn new_connection(&self, certified: Option<AuthenticatedUser>) -> ConnectionAuth {
+        let peer = ConnectionAuth::new(certified);
+        if !self.auth.is_required() {
             peer.mark_authenticated();
         }
         peer

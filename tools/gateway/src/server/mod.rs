@@ -1,16 +1,14 @@
-//! The HTTP server: listeners, TLS and connection limits.
+//! Listeners, TLS and connection limits for all protocols, and the HTTP server.
 
 pub(crate) mod auth;
 pub(crate) mod dispatch;
 pub(crate) mod error_response;
 pub(crate) mod per_principal_clients;
 pub(crate) mod response;
+pub(crate) mod tls;
 pub(crate) mod watch_limit;
 
-use std::{
-    convert::Infallible, future::pending, io, net::SocketAddr, path::Path, pin::pin, sync::Arc,
-    time::Duration,
-};
+use std::{convert::Infallible, future::pending, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use auth::ConnectionAuth;
 use axum::{body::Body, http::Request};
@@ -22,18 +20,17 @@ use hyper_util::{
     server::conn::auto,
 };
 use rustix::process::{Resource, getrlimit};
-use rustls::{
-    ServerConfig,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
-};
+use tls::ReloadingAcceptor;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
     sync::{Semaphore, watch},
     time::{sleep, timeout},
 };
-use tokio_rustls::TlsAcceptor;
+
 use watch_limit::WATCHES_MAX;
+
+use crate::kafka::{self, KafkaServer};
 
 /// Maximum number of concurrent connections, if the open-file limit allows that many.
 const CONNECTIONS_MAX: usize = 20_000;
@@ -66,11 +63,18 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff after `accept` fails, for example because too many files are open.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
+/// The protocol that a listener serves.
+#[derive(Clone, Debug)]
+pub(crate) enum Protocol {
+    Http,
+    Kafka(Arc<KafkaServer>),
+}
+
 /// Serves connections until `stop` completes, then gives in-flight requests a few seconds to finish.
 pub(crate) async fn serve(
-    listeners: Vec<TcpListener>,
+    listeners: Vec<(TcpListener, Protocol)>,
     dispatcher: Dispatcher,
-    tls: Option<TlsAcceptor>,
+    mut tls: Option<ReloadingAcceptor>,
     stop: impl Future,
 ) {
     let files = getrlimit(Resource::Nofile).current.and_then(|max| usize::try_from(max).ok());
@@ -81,12 +85,13 @@ pub(crate) async fn serve(
     let (server, dispatcher) = (server(), Arc::new(dispatcher));
     let mut stop = pin!(stop);
     loop {
-        let accepted = tokio::select! {
-            (accepted, ..) = select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))) => accepted,
+        let (accepted, index, _) = tokio::select! {
+            accepted = select_all(listeners.iter().map(|(listener, _)| Box::pin(listener.accept()))) => accepted,
             _ = &mut stop => break,
         };
-        let socket = match accepted {
-            Ok((socket, _)) => socket,
+        let protocol = listeners[index].1.clone();
+        let (socket, peer) = match accepted {
+            Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!("cannot accept a connection: {error}");
                 sleep(ACCEPT_BACKOFF).await;
@@ -94,22 +99,36 @@ pub(crate) async fn serve(
             }
         };
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
-            reject_connection(socket, max, &rejected);
+            // Kafka's protocol has no response for this. Its clients reconnect with backoff.
+            if matches!(protocol, Protocol::Http) {
+                reject_connection(socket, max, &rejected);
+            }
             continue;
         };
         // Responses are small and latency-sensitive.
         let _ignored = socket.set_nodelay(true);
-        let (server, tls, stopping) = (server.clone(), tls.clone(), shutdown.subscribe());
+        let (server, tls, stopping) =
+            (server.clone(), tls.as_mut().map(ReloadingAcceptor::current), shutdown.subscribe());
         let dispatcher = Arc::clone(&dispatcher);
         tokio::spawn(async move {
-            let socket: Box<dyn ClientSocket> = match tls {
-                None => Box::new(socket),
+            let (certified, socket): (_, Box<dyn ClientSocket>) = match tls {
+                None => (None, Box::new(socket)),
                 Some(tls) => match timeout(HANDSHAKE_TIMEOUT, tls.accept(socket)).await {
-                    Ok(Ok(socket)) => Box::new(socket),
+                    Ok(Ok(socket)) => (tls::certified_user(socket.get_ref().1), Box::new(socket)),
                     _ => return,
                 },
             };
-            serve_connection(server, socket, dispatcher, stopping).await;
+            match protocol {
+                Protocol::Http => {
+                    let peer = dispatcher.new_connection(certified);
+                    serve_connection(server, socket, peer, dispatcher, stopping).await;
+                }
+                Protocol::Kafka(kafka) => {
+                    // A Kafka client never closes its connection unprompted, so a shutdown does not wait for it.
+                    drop(stopping);
+                    Box::pin(kafka::serve_connection(kafka, socket, peer.ip(), certified)).await;
+                }
+            }
             drop(permit);
         });
     }
@@ -123,10 +142,10 @@ pub(crate) async fn serve(
 async fn serve_connection(
     server: auto::Builder<TokioExecutor>,
     socket: Box<dyn ClientSocket>,
+    peer: ConnectionAuth,
     dispatcher: Arc<Dispatcher>,
     mut stopping: watch::Receiver<()>,
 ) {
-    let peer = dispatcher.new_connection();
     let service_peer = peer.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let (dispatcher, peer) = (Arc::clone(&dispatcher), service_peer.clone());
@@ -193,31 +212,6 @@ fn reject_connection(mut socket: TcpStream, limit: usize, permits: &Arc<Semaphor
         tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
     };
     tokio::spawn(timeout(REJECTED_LINGER, linger));
-}
-
-/// Builds a TLS acceptor from PEM files with a certificate and its private key.
-///
-/// # Errors
-/// Fails if a file cannot be read, or if the certificate or key is invalid.
-pub(crate) fn tls(cert: &Path, key: &Path) -> io::Result<TlsAcceptor> {
-    let invalid = |path: &Path, error: &dyn std::fmt::Display| {
-        io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()))
-    };
-    let certs = CertificateDer::pem_file_iter(cert)
-        .and_then(Iterator::collect)
-        .map_err(|error| invalid(cert, &error))?;
-    let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| invalid(key, &error))?;
-    #[expect(
-        deprecated,
-        reason = "rustls calls its provider on ring deprecated, because it has no post-quantum exchange"
-    )]
-    let provider = rustls::crypto::ring::default_provider();
-    let config = ServerConfig::builder_with_provider(Arc::new(provider))
-        .with_safe_default_protocol_versions()
-        .and_then(|config| config.with_no_client_auth().with_single_cert(certs, secret));
-    let mut config = config.map_err(|error| invalid(cert, &error))?;
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
 /// Binds a listener, and returns it with the address that it was assigned.

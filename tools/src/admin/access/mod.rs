@@ -42,6 +42,7 @@ Rules:
   topic-group billing           use these consumer groups, without `read log`
   read keys:invoices/           read and watch the keys with this prefix
   write keys:invoices/          read, write and delete the keys with this prefix
+  compact                       compact the old versions of all keys
   lock deploy                   acquire this lock, or take part in this election
   group billing                 join this consumer group, and read the log
   ids orders                    allocate unique IDs

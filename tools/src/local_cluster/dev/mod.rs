@@ -67,8 +67,9 @@ to change that. While `dev` is stopped, `serve` can run the same brokers from th
 
 If sequor-gateway is installed in the same directory as sequor, a cluster at the default address has a web UI at \
 http://127.0.0.1:4437/, with buttons that stop and start brokers. The gateway also serves streams over HTTP at \
-http://127.0.0.1:4437/v1/stream/NAME, and the etcd API at 127.0.0.1:2379. SEQUOR_GATEWAY_LISTEN sets other \
-addresses, for any cluster. The gateway is restarted if it exits.
+http://127.0.0.1:4437/v1/stream/NAME, the etcd API at 127.0.0.1:2379, and Kafka clients at 127.0.0.1:9092. \
+SEQUOR_GATEWAY_LISTEN and SEQUOR_KAFKA_LISTEN set other addresses, for any cluster. The gateway \
+is restarted if it exits.
 
 Examples:
   sequor dev                                              three brokers, data in ./sequor-dev
@@ -209,6 +210,9 @@ async fn detach(args: &DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
         buffered_stdout::notice("sequor gateway", &format!("streams are at {url}/v1/stream/NAME"));
         let etcd = ready["etcd"].as_str().unwrap_or(url);
         buffered_stdout::notice("sequor gateway", &format!("the etcd API is at {etcd}"));
+        if let Some(kafka) = ready["kafka"].as_str() {
+            buffered_stdout::notice("sequor gateway", &format!("Kafka clients connect to {kafka}"));
+        }
         buffered_stdout::notice("sequor gateway", &format!("the web UI is at {url}/"));
     }
     ready["gateway_warning"]
@@ -338,6 +342,9 @@ struct ReadyJson {
     /// URL of the gateway's etcd API.
     #[serde(skip_serializing_if = "Option::is_none")]
     etcd: Option<String>,
+    /// The gateway's address for Kafka clients.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kafka: Option<String>,
     /// A warning if the gateway is not installed, or if another program uses one of its addresses.
     #[serde(skip_serializing_if = "Option::is_none")]
     gateway_warning: Option<String>,
@@ -365,6 +372,7 @@ fn json(
         brokers: dir.brokers().iter().map(to_json).collect(),
         gateway: gateway.map(DevGateway::url),
         etcd: gateway.map(DevGateway::etcd_url),
+        kafka: gateway.and_then(|gateway| gateway.kafka_address.clone()),
         gateway_warning,
     };
     serde_json::to_string(&ready).expect("all map keys are strings")

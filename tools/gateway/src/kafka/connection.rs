@@ -1,0 +1,266 @@
+//! One client's connection: framing, authentication with SASL PLAIN (RFC 4616), and pipelining.
+//!
+//! ```text
+//!   socket ──► reader: decodes, submits idempotent batches ──► queue ──► writer: completes each request ──► socket
+//! ```
+//!
+//! Kafka handles the requests of a connection one after another, and so does the writer. Only the batches of idempotent
+//! producers are submitted ahead, because the brokers enforce their order.
+
+use std::{net::IpAddr, sync::Arc, time::Duration};
+
+use bytes::{BufMut as _, Bytes};
+use futures_util::future::BoxFuture;
+use kafka_protocol::{
+    ResponseError,
+    messages::{SaslAuthenticateResponse, SaslHandshakeResponse},
+};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader},
+    sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, watch},
+    time::timeout,
+};
+
+use super::{
+    KafkaServer, dispatch,
+    error::{ErrorFields as _, KafkaError},
+    fetch::OpenTails,
+    produce::{self, idempotent::ProducerCache},
+    user::{Permissions, User},
+    wire::request::{self, ProtocolError, Request, api_versions},
+};
+use crate::server::per_principal_clients::AuthenticatedUser;
+
+/// Maximum size of a request in bytes.
+const REQUEST_BYTES_MAX: usize = 32 << 20;
+/// Maximum size in bytes of a request before the client has authenticated.
+const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
+/// Maximum number of requests of one connection that have no response yet.
+const IN_FLIGHT_MAX: u32 = 16;
+/// Time that a client has to authenticate.
+const AUTH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that a client has to send the rest of a request, or to receive a response.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
+/// Idle timeout of a connection. Kafka's default is the same, and its clients close idle connections earlier.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A response that is being computed. It is empty if the request has none.
+pub(super) type PendingResponse<'a> = BoxFuture<'a, Result<Bytes, ProtocolError>>;
+
+/// Tells whether a client's connection has ended.
+#[derive(Clone, Debug)]
+pub(super) struct Liveness(watch::Receiver<()>);
+
+impl Liveness {
+    /// Returns the liveness of a connection that ends when the sender is dropped.
+    pub(super) fn channel() -> (watch::Sender<()>, Self) {
+        let (sender, receiver) = watch::channel(());
+        (sender, Self(receiver))
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.0.has_changed().is_err()
+    }
+
+    pub(super) async fn closed(&self) {
+        let _closed = self.0.clone().changed().await;
+    }
+}
+
+/// The state of an authenticated connection.
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) server: Arc<KafkaServer>,
+    pub(super) user: Arc<User>,
+    pub(super) host: IpAddr,
+    pub(super) liveness: Liveness,
+    pub(super) producers: ProducerCache,
+    pub(super) tails: OpenTails,
+    /// One permit for each request that may be in flight.
+    in_flight: Semaphore,
+}
+
+/// A request in the queue, with the resources that it holds until its response is sent.
+type QueuedRequest<'a> = (PendingResponse<'a>, SemaphorePermit<'a>, OwnedSemaphorePermit);
+
+/// Serves a Kafka client until its connection ends. `certified` is the principal of its certificate.
+pub(crate) async fn serve_connection(
+    server: Arc<KafkaServer>,
+    socket: impl AsyncRead + AsyncWrite + Send + Unpin,
+    host: IpAddr,
+    certified: Option<AuthenticatedUser>,
+) {
+    let mut socket = BufReader::new(socket);
+    let serve = async {
+        let user = match certified {
+            Some(AuthenticatedUser(name)) => {
+                Some(server.users.get(name).await.map_err(|it| ProtocolError::Failed(it.message))?)
+            }
+            None if server.auth.is_required() => {
+                timeout(AUTH_TIMEOUT, authenticate(&server, &mut socket)).await.unwrap_or(Ok(None))?
+            }
+            None => Some(Arc::clone(&server.users.gateway)),
+        };
+        let Some(user) = user else { return Ok(()) };
+        let ((open, liveness), (producers, tails)) = (Liveness::channel(), Default::default());
+        let in_flight = Semaphore::new(IN_FLIGHT_MAX as usize);
+        let connection = Connection { server, user, host, liveness, producers, tails, in_flight };
+        let ((reader, writer), (queue, queued)) = (tokio::io::split(&mut socket), mpsc::unbounded_channel());
+        // The writer finishes the queued requests after the client has left: with `acks=0`, it does not wait for them.
+        let read = async {
+            let ended = connection.read_requests(reader, queue).await;
+            drop(open);
+            Ok(ended)
+        };
+        tokio::try_join!(read, connection.write_responses(writer, queued))?.0
+    };
+    if let Err(error) = serve.await {
+        tracing::warn!("closed the connection of a Kafka client at {host}: {error}");
+    }
+}
+
+impl Connection {
+    /// Reads the user's current permissions.
+    pub(super) async fn permissions(&self) -> Result<Permissions, KafkaError> {
+        self.server.users.permissions(&self.user).await
+    }
+
+    /// Waits until all requests before the one that the reader is handling have their responses.
+    pub(super) async fn wait_for_earlier_requests(&self) {
+        let _all_others = self.in_flight.acquire_many(IN_FLIGHT_MAX - 1).await;
+    }
+
+    async fn read_requests<'a>(
+        &'a self,
+        mut socket: impl AsyncRead + Unpin,
+        queue: mpsc::UnboundedSender<QueuedRequest<'a>>,
+    ) -> Result<(), ProtocolError> {
+        loop {
+            let slot = self.in_flight.acquire().await.expect("the semaphore is never closed");
+            let length = loop {
+                let is_idle = self.in_flight.available_permits() == IN_FLIGHT_MAX as usize - 1;
+                match timeout(IDLE_TIMEOUT, read_length(&mut socket, REQUEST_BYTES_MAX)).await {
+                    Err(_) if !is_idle => {}
+                    length => break length.unwrap_or(Ok(None))?,
+                }
+            };
+            let Some(length) = length else { return Ok(()) };
+            // A request below 1 KiB needs no permit, so a producer cannot delay the heartbeats of other connections.
+            let memory = Arc::clone(&self.user.memory).acquire_many_owned((length >> 10) as u32).await;
+            let Some(frame) = read_frame(&mut socket, length).await else { return Ok(()) };
+            let response = match request::decode(frame)? {
+                (header, Some(Request::Produce(request))) => produce::submit(self, header, request).await,
+                (header, request) => Box::pin(dispatch::handle(self, header, request)),
+            };
+            let _writer_has_failed =
+                queue.send((response, slot, memory.expect("the semaphore is never closed")));
+        }
+    }
+
+    async fn write_responses(
+        &self,
+        mut socket: impl AsyncWrite + Unpin,
+        mut queue: mpsc::UnboundedReceiver<QueuedRequest<'_>>,
+    ) -> Result<(), ProtocolError> {
+        let mut is_writable = true;
+        loop {
+            let next = tokio::select! {
+                biased;
+                next = queue.recv() => next,
+                never = self.tails.close_when_unused() => match never {},
+            };
+            let Some((response, _slot, _memory)) = next else { return Ok(()) };
+            let response = response.await?;
+            if is_writable && !response.is_empty() {
+                let sent = timeout(TRANSFER_TIMEOUT, send(&mut socket, &response)).await;
+                is_writable =
+                    sent.map_err(|_| ProtocolError::Failed("it does not read its responses".into()))?;
+            }
+        }
+    }
+}
+
+/// Reads the length prefix of a request. Returns `None` if the connection has ended.
+async fn read_length(
+    socket: &mut (impl AsyncRead + Unpin),
+    limit: usize,
+) -> Result<Option<usize>, ProtocolError> {
+    match socket.read_u32().await.map(|length| length as usize) {
+        Ok(found) if found > limit => Err(ProtocolError::TooLarge { found, limit }),
+        length => Ok(length.ok()),
+    }
+}
+
+/// Returns `None` if the connection ends or stalls before the frame is complete.
+async fn read_frame(socket: &mut (impl AsyncRead + Unpin), length: usize) -> Option<Bytes> {
+    let mut frame = Vec::with_capacity(length).limit(length);
+    let fill = async {
+        while frame.has_remaining_mut() {
+            socket.read_buf(&mut frame).await.ok().filter(|read| *read > 0)?;
+        }
+        Some(())
+    };
+    timeout(TRANSFER_TIMEOUT, fill).await.ok()??;
+    Some(frame.into_inner().into())
+}
+
+/// Returns whether the response was sent.
+async fn send(socket: &mut (impl AsyncWrite + Unpin), response: &[u8]) -> bool {
+    socket.write_all(response).await.is_ok() && socket.flush().await.is_ok()
+}
+
+/// Serves the requests up to the client's authentication. Returns `None` if that fails, or if the connection ends.
+async fn authenticate(
+    server: &KafkaServer,
+    socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
+) -> Result<Option<Arc<User>>, ProtocolError> {
+    while let Some(length) = read_length(socket, UNAUTHENTICATED_BYTES_MAX).await?
+        && let Some(frame) = read_frame(socket, length).await
+    {
+        let (header, request) = request::decode(frame)?;
+        let response = match request {
+            None => header.respond(&api_versions(Some(ResponseError::UnsupportedVersion))),
+            Some(Request::ApiVersions(_)) => header.respond(&api_versions(None)),
+            Some(Request::SaslHandshake(handshake)) => {
+                let error_code = match (header.version, handshake.mechanism.as_str()) {
+                    (1, "PLAIN") => 0,
+                    (1, _) => ResponseError::UnsupportedSaslMechanism.code(),
+                    _ => ResponseError::UnsupportedVersion.code(),
+                };
+                let response = SaslHandshakeResponse::default().with_mechanisms(vec!["PLAIN".into()]);
+                header.respond(&response.with_error_code(error_code))
+            }
+            Some(Request::SaslAuthenticate(credentials)) => {
+                let name = check_credentials(server, &credentials.auth_bytes);
+                let response = SaslAuthenticateResponse::default()
+                    .with_error_code(name.error_code())
+                    .with_error_message(name.error_message());
+                // Clients do not retry a failed authentication, so an unreachable cluster only closes the connection.
+                let user = match name {
+                    Ok(name) => {
+                        Some(server.users.get(name).await.map_err(|it| ProtocolError::Failed(it.message))?)
+                    }
+                    Err(_) => None,
+                };
+                send(socket, &header.respond(&response)?).await;
+                return Ok(user);
+            }
+            Some(_) => Err(ProtocolError::Unauthenticated),
+        };
+        send(socket, &response?).await;
+    }
+    Ok(None)
+}
+
+/// Returns the principal of a SASL PLAIN message, whose password must be one of that principal's bearer tokens.
+fn check_credentials(server: &KafkaServer, message: &[u8]) -> Result<Arc<str>, KafkaError> {
+    if let [acts_as, name, token] = String::from_utf8_lossy(message).split('\0').collect::<Vec<_>>()[..]
+        && let Some(AuthenticatedUser(principal)) = server.auth.find_principal(token)
+        && *principal == *name
+        && (acts_as.is_empty() || acts_as == name)
+    {
+        return Ok(principal);
+    }
+    let text = "wrong user name or password: use a name and its token from the gateway's --bearer-tokens";
+    Err(KafkaError::logged(ResponseError::SaslAuthenticationFailed, text))
+}

@@ -1,0 +1,234 @@
+//! `Fetch`. A connection keeps a tail open for each topic that it reads, so consecutive requests cost no subscription,
+//! and the brokers read ahead while the client processes a response.
+
+use std::{
+    collections::HashMap,
+    convert::Infallible,
+    future::{pending, poll_fn},
+    pin::pin,
+    sync::{Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::BytesMut;
+use futures_util::future::join_all;
+use kafka_protocol::{
+    ResponseError,
+    messages::{
+        FetchRequest, FetchResponse, TopicName,
+        fetch_request::FetchPartition,
+        fetch_response::{FetchableTopicResponse, PartitionData},
+    },
+};
+use rand::seq::SliceRandom as _;
+use sequor_client::{Client, Offset, Tail, TailBatch};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::{
+    connection::Connection,
+    error::{ErrorFields as _, Result, check_partition},
+    topics::existing_bounds,
+    wire::record_batch,
+};
+
+/// Maximum size of a response's records in bytes, apart from its first batch.
+const RESPONSE_BYTES_MAX: usize = 8 << 20;
+/// Maximum time that a request waits for records.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+/// Minimum time that a request waits for records that are known to exist.
+const BACKLOG_WAIT_MIN: Duration = Duration::from_millis(500);
+/// Maximum number of topics with a backlog that one request reads. Each tail can buffer several megabytes.
+const BACKLOG_TAILS_MAX: usize = 16;
+/// Time after which a tail that no request uses is closed.
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A position in a topic.
+#[derive(Debug)]
+struct Cursor {
+    /// `None` until the first read.
+    tail: Option<Tail>,
+    /// A batch that did not fit into the previous response.
+    unsent: Option<TailBatch>,
+    /// The offset of the next record to send.
+    next: Offset,
+    /// The first and the end offset of the topic, as far as they are known.
+    first: Offset,
+    end: Offset,
+    used_at: Instant,
+}
+
+impl Cursor {
+    async fn at(client: &Client, topic: &str, offset: i64) -> Result<Self> {
+        let bounds = existing_bounds(client, topic).await?;
+        let next =
+            u64::try_from(offset).map(Offset).ok().filter(|it| (bounds.first..=bounds.end).contains(it));
+        let next = next.ok_or(ResponseError::OffsetOutOfRange)?;
+        Ok(Self {
+            tail: None,
+            unsent: None,
+            next,
+            first: bounds.first,
+            end: bounds.end,
+            used_at: Instant::now(),
+        })
+    }
+
+    fn has_backlog(&self) -> bool {
+        self.next < self.end
+    }
+
+    fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<Result<TailBatch>> {
+        if let Some(batch) = self.unsent.take() {
+            return Poll::Ready(Ok(batch));
+        }
+        let Some(tail) = &mut self.tail else { return Poll::Pending };
+        let batch = pin!(tail.next_batch()).poll(context)?;
+        self.end = self.end.max(tail.end());
+        batch.map(Ok)
+    }
+}
+
+/// The cursors of a connection between two requests, by topic.
+#[derive(Debug, Default)]
+pub(super) struct OpenTails(Mutex<HashMap<String, Cursor>>);
+
+impl OpenTails {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Cursor>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn close_unused(&self) {
+        self.lock().retain(|_, cursor| cursor.used_at.elapsed() < UNUSED_TIMEOUT);
+    }
+
+    /// Closes the tails if the connection stays without requests.
+    pub(super) async fn close_when_unused(&self) -> Infallible {
+        if !self.lock().is_empty() {
+            sleep(UNUSED_TIMEOUT).await;
+            self.close_unused();
+        }
+        pending().await
+    }
+}
+
+/// The read of one partition in a request.
+struct PartitionRead<'a> {
+    topic: &'a TopicName,
+    request: &'a FetchPartition,
+    cursor: Result<Cursor>,
+    records: BytesMut,
+}
+
+impl PartitionRead<'_> {
+    /// Adds the batches that have arrived, while the response's `total_bytes` stay within `limit`. The first batch of a
+    /// response may exceed all limits (KIP-74). Returns whether the response should be sent without waiting.
+    fn read_available(&mut self, context: &mut Context<'_>, total_bytes: &mut usize, limit: usize) -> bool {
+        let Ok(cursor) = &mut self.cursor else { return true };
+        let partition_limit = usize::try_from(self.request.partition_max_bytes).unwrap_or(0);
+        loop {
+            let batch = match cursor.poll_batch(context) {
+                Poll::Ready(Ok(batch)) => batch,
+                Poll::Ready(Err(error)) => {
+                    self.cursor = Err(error);
+                    self.records.clear();
+                    return true;
+                }
+                Poll::Pending => return false,
+            };
+            let before = self.records.len();
+            let room = limit.saturating_sub(*total_bytes).min(partition_limit.saturating_sub(before));
+            // Kafka's encoding has about the size of sequor's, so most batches that do not fit are not encoded.
+            if *total_bytes == 0 || batch.batch.bytes().len() <= room {
+                self.records.reserve(batch.batch.bytes().len() * 9 / 8);
+                record_batch::encode(&mut self.records, batch.first_offset, batch.borrowed_records());
+            }
+            let added = self.records.len() - before;
+            if *total_bytes > 0 && !(1..=room).contains(&added) {
+                self.records.truncate(before);
+                cursor.unsent = Some(batch);
+                return true;
+            }
+            (*total_bytes, cursor.next) = (*total_bytes + added, batch.end_offset());
+        }
+    }
+}
+
+pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> FetchResponse {
+    let (client, started) = (&connection.user.client, Instant::now());
+    let partitions =
+        request.topics.iter().flat_map(|topic| topic.partitions.iter().map(|it| (&topic.topic, it)));
+    let reads = partitions.map(async |(topic, request)| {
+        let cursor = async {
+            check_partition(request.partition)?;
+            let open = connection.tails.lock().remove(topic.as_str());
+            match open.filter(|cursor| cursor.next.0 as i64 == request.fetch_offset) {
+                Some(cursor) => Ok(cursor),
+                None => Cursor::at(client, topic, request.fetch_offset).await,
+            }
+        };
+        PartitionRead { topic, request, cursor: cursor.await, records: BytesMut::new() }
+    });
+    let mut reads = join_all(reads.collect::<Vec<_>>()).await;
+    let has_backlog = open_tails(client, &mut reads).await;
+
+    let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(WAIT_MAX);
+    let (min_bytes, mut total_bytes) = (usize::try_from(request.min_bytes).unwrap_or(0), 0);
+    let limit = usize::try_from(request.max_bytes).unwrap_or(0).min(RESPONSE_BYTES_MAX);
+    let mut timer = pin!(sleep_until(started + wait));
+    let mut backlog_timer = pin!(sleep_until(started + BACKLOG_WAIT_MIN));
+    let collect = poll_fn(|context| {
+        let must_send =
+            reads.iter_mut().fold(false, |any, it| it.read_available(context, &mut total_bytes, limit) | any);
+        let awaits_backlog =
+            has_backlog && total_bytes == 0 && backlog_timer.as_mut().poll(context).is_pending();
+        let is_due = total_bytes >= min_bytes || timer.as_mut().poll(context).is_ready();
+        if must_send || is_due && !awaits_backlog { Poll::Ready(()) } else { Poll::Pending }
+    });
+    tokio::select! {
+        biased;
+        () = collect => {}
+        () = connection.liveness.closed() => {}
+    }
+    connection.tails.close_unused();
+    FetchResponse::default().with_responses(reads.into_iter().map(|read| finish(connection, read)).collect())
+}
+
+/// Opens the tails of a request. If too many topics have a backlog, it picks some of them at random, so that each gets
+/// its turn. Returns whether any topic has a backlog.
+async fn open_tails(client: &Client, reads: &mut [PartitionRead<'_>]) -> bool {
+    let has_backlog = |read: &&mut PartitionRead<'_>| read.cursor.as_ref().is_ok_and(Cursor::has_backlog);
+    let (mut behind, caught_up): (Vec<_>, Vec<_>) = reads.iter_mut().partition(has_backlog);
+    behind.shuffle(&mut rand::rng());
+    let is_behind = !behind.is_empty();
+    for deferred in behind.drain(BACKLOG_TAILS_MAX.min(behind.len())..) {
+        if let Ok(cursor) = &mut deferred.cursor {
+            (cursor.tail, cursor.unsent) = (None, None);
+        }
+    }
+    for read in behind.into_iter().chain(caught_up) {
+        if let Ok(cursor @ Cursor { tail: None, .. }) = &mut read.cursor {
+            match client.tail_topic(read.topic.as_str(), cursor.next).await {
+                Ok(tail) => cursor.tail = Some(tail),
+                Err(error) => read.cursor = Err(error.into()),
+            }
+        }
+    }
+    is_behind
+}
+
+/// Returns the response for one partition, and keeps its cursor for the next request.
+fn finish(connection: &Connection, read: PartitionRead<'_>) -> FetchableTopicResponse {
+    let (first, end) = read.cursor.as_ref().map_or((-1, -1), |it| (it.first.0 as i64, it.end.0 as i64));
+    let partition = PartitionData::default()
+        .with_partition_index(read.request.partition)
+        .with_error_code(read.cursor.error_code())
+        .with_log_start_offset(first)
+        .with_high_watermark(end)
+        .with_last_stable_offset(end)
+        .with_records(Some(read.records.freeze()));
+    if let Ok(cursor) = read.cursor {
+        connection.tails.lock().insert(read.topic.to_string(), Cursor { used_at: Instant::now(), ..cursor });
+    }
+    FetchableTopicResponse::default().with_topic(read.topic.clone()).with_partitions(vec![partition])
+}

@@ -1,0 +1,140 @@
+//! `ListGroups`, `DescribeGroups` and `DeleteGroups`.
+
+use std::collections::BTreeSet;
+
+use kafka_protocol::{
+    ResponseError,
+    messages::{
+        self, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
+        ListGroupsRequest, ListGroupsResponse,
+        delete_groups_response::DeletableGroupResult,
+        describe_groups_response::{DescribedGroup, DescribedGroupMember},
+        list_groups_response::ListedGroup,
+    },
+    protocol::StrBytes,
+};
+use sequor_client::{Op, Transaction, protocol::AclRule};
+
+use super::{
+    authorize,
+    coordinator::{StoredGroup, is_unchanged, stored_groups},
+    group::{Group, GroupSummary},
+    group_id::GroupId,
+    member::MemberSummary,
+    offset_store,
+};
+use crate::kafka::{
+    connection::Connection,
+    error::{ErrorFields as _, KafkaError, Result},
+    gateways::responsible_for,
+};
+
+pub(in crate::kafka) async fn list(
+    connection: &Connection,
+    request: ListGroupsRequest,
+) -> ListGroupsResponse {
+    let is_wanted = |group: &ListedGroup| {
+        let states = &request.states_filter;
+        states.is_empty() || states.iter().any(|state| state.eq_ignore_ascii_case(&group.group_state))
+    };
+    let groups = own_groups(connection).await.map_err(KafkaError::for_group);
+    let response = ListGroupsResponse::default().with_error_code(groups.error_code());
+    response.with_groups(groups.into_iter().flatten().filter(is_wanted).collect())
+}
+
+/// Returns the groups that this gateway coordinates and that the user may see. Clients ask every gateway.
+async fn own_groups(connection: &Connection) -> Result<Vec<ListedGroup>> {
+    let (server, permissions) = (&connection.server, connection.permissions().await?);
+    let (kv, live) = (&server.users.gateway.kv, server.gateways.subscribe().borrow().clone());
+    let with_members: BTreeSet<_> = stored_groups(kv).await?.into_iter().collect();
+    let lags = kv.client().lags_within(GroupId::all_keys("position")).await?;
+    let with_offsets = lags.iter().filter_map(|lag| Some(GroupId::split(&lag.group.name)?.0)).collect();
+    let mut listed = Vec::new();
+    for id in with_members.union(&with_offsets) {
+        let is_visible = permissions.allows(&AclRule::ReadState) || permissions.allows(&id.acl_rule());
+        if is_visible && *responsible_for(id.as_str(), &live) == server.gateways.own {
+            let group = if with_members.contains(id) {
+                StoredGroup::load(kv, id).await?.group
+            } else {
+                Group::default()
+            };
+            let GroupSummary { state, protocol_type, .. } = group.summary();
+            let entry = ListedGroup::default().with_group_id(messages::GroupId(id.kafka_name().into()));
+            listed.push(entry.with_group_state(state.into()).with_protocol_type(protocol_type.into()));
+        }
+    }
+    Ok(listed)
+}
+
+pub(in crate::kafka) async fn describe(
+    connection: &Connection,
+    request: DescribeGroupsRequest,
+) -> DescribeGroupsResponse {
+    let describe_member = |member: MemberSummary| {
+        DescribedGroupMember::default()
+            .with_member_id(member.id.into())
+            .with_group_instance_id(member.session.instance_id.map(StrBytes::from))
+            .with_client_id(member.session.client_id.into())
+            .with_client_host(member.session.host.into())
+            .with_member_metadata(member.metadata)
+            .with_member_assignment(member.assignment)
+    };
+    let mut groups = Vec::new();
+    for name in request.groups {
+        let summary = summarize(connection, &name).await.map_err(KafkaError::for_group);
+        let described = DescribedGroup::default().with_group_id(name).with_error_code(summary.error_code());
+        groups.push(match summary {
+            Ok(Some(GroupSummary { state, protocol_type, protocol, members })) => described
+                .with_group_state(state.into())
+                .with_protocol_type(protocol_type.into())
+                .with_protocol_data(protocol.into())
+                .with_members(members.into_iter().map(describe_member).collect()),
+            Ok(None) => described.with_group_state("Dead".into()),
+            Err(_) => described,
+        });
+    }
+    DescribeGroupsResponse::default().with_groups(groups)
+}
+
+/// Returns `None` if the group has neither members nor offsets.
+async fn summarize(connection: &Connection, name: &str) -> Result<Option<GroupSummary>> {
+    let (id, permissions) = (GroupId::new(name)?, connection.permissions().await?);
+    if !permissions.allows(&AclRule::ReadState) {
+        permissions.require(&id.acl_rule())?;
+    }
+    let (summary, _) = connection.server.coordinator.update(&id, |group| group.summary()).await?;
+    let exists =
+        !summary.members.is_empty() || !offset_store::read(&connection.user.kv, &id).await?.is_empty();
+    Ok(exists.then_some(summary))
+}
+
+pub(in crate::kafka) async fn delete(
+    connection: &Connection,
+    request: DeleteGroupsRequest,
+) -> DeleteGroupsResponse {
+    let mut results = Vec::new();
+    for name in request.groups_names {
+        let deleted = delete_group(connection, &name).await.map_err(KafkaError::for_group);
+        results
+            .push(DeletableGroupResult::default().with_group_id(name).with_error_code(deleted.error_code()));
+    }
+    DeleteGroupsResponse::default().with_results(results)
+}
+
+async fn delete_group(connection: &Connection, name: &str) -> Result<()> {
+    let ((id, _), kv) = (authorize(connection, name).await?, &connection.user.kv);
+    let (is_empty, revision) = connection.server.coordinator.update(&id, |group| group.is_empty()).await?;
+    if !is_empty {
+        return Err(ResponseError::NonEmptyGroup.into());
+    }
+    if offset_store::read(kv, &id).await?.is_empty() {
+        return Err(ResponseError::GroupIdNotFound.into());
+    }
+    let deletions = ["position", "state", "counted"].map(|kind| Op::delete(id.topic_keys(kind)));
+    let transaction =
+        deletions.into_iter().fold(Transaction::new().when(is_unchanged(&id, revision)), Transaction::then);
+    kv.transact(transaction)
+        .await?
+        .failed_compare
+        .map_or(Ok(()), |_| Err(ResponseError::NonEmptyGroup.into()))
+}

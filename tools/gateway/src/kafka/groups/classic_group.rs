@@ -1,0 +1,375 @@
+//! A group in the classic protocol: all members join, and one of them computes the assignments.
+//!
+//! ```text
+//!   Stable ── a member joins or leaves ──► Joining ── all have joined ──► Syncing ── the leader assigns ──► Stable
+//! ```
+//!
+//! A request that has to wait returns `Pending`, and is repeated when the group changes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    task::Poll,
+    time::Instant,
+};
+
+use bytes::Bytes;
+use kafka_protocol::ResponseError;
+use serde::{Deserialize, Serialize};
+
+use super::member::{Caller, Contact, Join, Joined, MEMBERS_MAX, MemberSession, MemberSummary};
+use crate::kafka::wire::consumer_protocol::{PROTOCOL_TYPE, decode_assignment, decode_subscription};
+
+type Result<T> = std::result::Result<T, ResponseError>;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Phase {
+    Joining,
+    Syncing,
+    #[default]
+    Stable,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Member {
+    session: MemberSession,
+    protocols: Vec<(String, Bytes)>,
+    assignment: Bytes,
+    /// The topics in `assignment`, if the member is a consumer.
+    owned: BTreeSet<String>,
+    /// Whether the member waits for the end of the current phase.
+    #[serde(skip)]
+    is_waiting: bool,
+}
+
+impl Member {
+    fn metadata(&self, protocol: &str) -> Option<&Bytes> {
+        self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, metadata)| metadata)
+    }
+
+    /// Returns what the assignment depends on, without the details that change with each restart.
+    fn subscriptions(&self) -> Vec<(&String, Option<BTreeSet<String>>)> {
+        self.protocols.iter().map(|(name, it)| (name, decode_subscription(it).map(|it| it.topics))).collect()
+    }
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct ClassicGroup {
+    phase: Phase,
+    pub(super) generation: i32,
+    pub(super) protocol_type: String,
+    pub(super) protocol: String,
+    leader: String,
+    members: BTreeMap<String, Member>,
+    /// When the current phase started, or when this coordinator first saw it.
+    #[serde(skip)]
+    phase_started: Option<Instant>,
+    /// Whether the state has to be stored.
+    #[serde(skip)]
+    pub(super) has_changed: bool,
+}
+
+impl ClassicGroup {
+    pub(super) fn is_empty(&self) -> bool {
+        self.members.is_empty()
+    }
+
+    /// Returns Kafka's name of the group's state.
+    pub(super) fn state(&self) -> &'static str {
+        match self.phase {
+            _ if self.is_empty() => "Empty",
+            Phase::Joining => "PreparingRebalance",
+            Phase::Syncing => "CompletingRebalance",
+            Phase::Stable => "Stable",
+        }
+    }
+
+    pub(super) fn members(&self) -> Vec<MemberSummary> {
+        let summarize = |(id, member): (&String, &Member)| MemberSummary {
+            id: id.clone(),
+            session: member.session.clone(),
+            metadata: member.metadata(&self.protocol).cloned().unwrap_or_default(),
+            assignment: member.assignment.clone(),
+            owned: member.owned.clone(),
+        };
+        self.members.iter().map(summarize).collect()
+    }
+
+    pub(super) fn join(&mut self, join: &Join) -> Poll<Result<Joined>> {
+        let (id, instance_id, now) =
+            (&join.member_id, join.session.instance_id.as_deref(), join.session.last_contact.at);
+        if !join.is_new {
+            self.check_member(id, instance_id)?;
+        }
+        // A new static member replaces the one with its instance id.
+        let previous_id = self.static_member(instance_id).unwrap_or(id).clone();
+        let others =
+            || self.members.iter().filter(|(other, _)| **other != previous_id).map(|(_, member)| member);
+        let is_common = |(name, _): &(String, Bytes)| others().all(|other| other.metadata(name).is_some());
+        if !join.protocols.iter().any(is_common)
+            || others().count() > 0 && join.protocol_type != self.protocol_type
+        {
+            return Poll::Ready(Err(ResponseError::InconsistentGroupProtocol));
+        }
+        if others().count() >= MEMBERS_MAX {
+            return Poll::Ready(Err(ResponseError::GroupMaxSizeReached));
+        }
+        let previous = self.members.remove(&previous_id);
+        let (assignment, owned) =
+            previous.as_ref().map(|it| (it.assignment.clone(), it.owned.clone())).unwrap_or_default();
+        let (session, protocols) = (join.session.clone(), join.protocols.clone());
+        let member = Member { session, protocols, assignment, owned, is_waiting: false };
+        let keeps_generation = previous.is_some_and(|previous| match self.phase {
+            Phase::Stable if join.is_new => previous.subscriptions() == member.subscriptions(),
+            Phase::Stable if *id == self.leader => false,
+            _ => !join.is_new && previous.protocols == member.protocols,
+        });
+        self.members.insert(id.clone(), member);
+        self.protocol_type.clone_from(&join.protocol_type);
+        if keeps_generation && join.is_new {
+            // The response names the old leader, so that a restarted leader does not compute an assignment.
+            let joined = self.joined(id);
+            if self.leader == previous_id {
+                self.leader.clone_from(id);
+            }
+            self.has_changed = true;
+            return Poll::Ready(Ok(joined));
+        }
+        if !keeps_generation {
+            self.start_rebalance(now);
+        }
+        if self.phase == Phase::Joining {
+            self.members.entry(id.clone()).and_modify(|member| member.is_waiting = true);
+            self.complete_join_if_ready(now);
+        }
+        if self.phase == Phase::Joining { Poll::Pending } else { Poll::Ready(Ok(self.joined(id))) }
+    }
+
+    /// Returns the caller's assignment. `assignments` are those that the caller has computed, if it is the leader.
+    pub(super) fn sync(
+        &mut self,
+        caller: Caller<'_>,
+        assignments: &BTreeMap<String, Bytes>,
+        contact: Contact,
+    ) -> Poll<Result<Bytes>> {
+        let now = contact.at;
+        self.heartbeat(caller, contact)?;
+        if self.phase == Phase::Syncing && caller.member_id == self.leader {
+            for (id, member) in &mut self.members {
+                member.assignment = assignments.get(id).cloned().unwrap_or_default();
+                let owned =
+                    decode_assignment(&member.assignment).filter(|_| self.protocol_type == PROTOCOL_TYPE);
+                member.owned = owned.unwrap_or_default();
+            }
+            self.enter(Phase::Stable, now);
+        }
+        let member = self.members.get_mut(caller.member_id).expect("the caller is a member");
+        member.is_waiting = self.phase == Phase::Syncing;
+        if member.is_waiting { Poll::Pending } else { Poll::Ready(Ok(member.assignment.clone())) }
+    }
+
+    pub(super) fn heartbeat(&mut self, caller: Caller<'_>, contact: Contact) -> Result<()> {
+        self.current_member(caller)?.session.last_contact = contact;
+        if self.phase == Phase::Joining { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
+    }
+
+    /// Removes a member. An administrator names a static member by its instance id alone.
+    pub(super) fn leave(&mut self, member_id: &str, instance_id: Option<&str>, now: Instant) -> Result<()> {
+        let by_instance = self.static_member(instance_id).filter(|_| member_id.is_empty());
+        let id = by_instance.map_or(member_id, String::as_str).to_owned();
+        self.check_member(&id, instance_id)?;
+        self.remove_members(now, |other, _| other == id);
+        Ok(())
+    }
+
+    /// Checks that the caller may commit an offset of a topic. A member may still commit a topic that it has just given
+    /// up, until another member owns it.
+    pub(super) fn check_commit(&mut self, caller: Caller<'_>, topic: &str, now: Instant) -> Result<()> {
+        let member = self.current_member(caller)?;
+        member.session.last_contact.at = now;
+        let is_owner = member.owned.contains(topic);
+        match self.phase {
+            Phase::Syncing => Err(ResponseError::RebalanceInProgress),
+            _ if !is_owner && self.members.values().any(|other| other.owned.contains(topic)) => {
+                Err(ResponseError::IllegalGeneration)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes the members that are gone, and those that hold up a rebalance for longer than its timeout.
+    pub(super) fn expire(&mut self, now: Instant) {
+        let timeout = self.members.values().map(|it| it.session.rebalance_timeout).max().unwrap_or_default();
+        let is_overdue = now.saturating_duration_since(*self.phase_started.get_or_insert(now)) > timeout;
+        let is_overdue = is_overdue && self.phase != Phase::Stable;
+        self.remove_members(now, |_, it| {
+            it.session.has_expired(now, it.is_waiting) || is_overdue && !it.is_waiting
+        });
+    }
+
+    fn remove_members(&mut self, now: Instant, is_gone: impl Fn(&str, &Member) -> bool) {
+        let before = self.members.len();
+        self.members.retain(|id, member| !is_gone(id, member));
+        if self.members.len() < before {
+            self.has_changed = true;
+            self.start_rebalance(now);
+            self.complete_join_if_ready(now);
+        }
+    }
+
+    fn static_member(&self, instance_id: Option<&str>) -> Option<&String> {
+        let instance_id = instance_id?;
+        self.members
+            .iter()
+            .find(|(_, it)| it.session.instance_id.as_deref() == Some(instance_id))
+            .map(|(id, _)| id)
+    }
+
+    fn check_member(&self, member_id: &str, instance_id: Option<&str>) -> Result<()> {
+        match self.static_member(instance_id) {
+            Some(current) if current != member_id => Err(ResponseError::FencedInstanceId),
+            _ if self.members.contains_key(member_id) => Ok(()),
+            _ => Err(ResponseError::UnknownMemberId),
+        }
+    }
+
+    fn current_member(&mut self, caller: Caller<'_>) -> Result<&mut Member> {
+        self.check_member(caller.member_id, caller.instance_id)?;
+        let member = self.members.get_mut(caller.member_id).filter(|_| caller.generation == self.generation);
+        member.ok_or(ResponseError::IllegalGeneration)
+    }
+
+    fn start_rebalance(&mut self, now: Instant) {
+        if self.phase != Phase::Joining {
+            self.enter(Phase::Joining, now);
+        }
+    }
+
+    fn complete_join_if_ready(&mut self, now: Instant) {
+        if !self.members.values().all(|member| member.is_waiting) {
+            return;
+        }
+        let Some((id, leader)) = self.members.get_key_value(&self.leader).or(self.members.first_key_value())
+        else {
+            return self.enter(Phase::Stable, now);
+        };
+        let is_common = |name: &&String| self.members.values().all(|member| member.metadata(name).is_some());
+        let protocol = leader.protocols.iter().map(|(name, _)| name).find(is_common);
+        self.protocol =
+            protocol.expect("a member joins only with a protocol that all others support").clone();
+        self.leader = id.clone();
+        self.generation += 1;
+        self.enter(Phase::Syncing, now);
+    }
+
+    fn enter(&mut self, phase: Phase, now: Instant) {
+        (self.phase, self.phase_started, self.has_changed) = (phase, Some(now), true);
+        for member in self.members.values_mut().filter(|member| member.is_waiting) {
+            (member.is_waiting, member.session.last_contact.at) = (false, now);
+        }
+    }
+
+    fn joined(&self, member_id: &str) -> Joined {
+        let members = if member_id == self.leader { self.members() } else { Vec::new() };
+        Joined {
+            generation: self.generation,
+            protocol: self.protocol.clone(),
+            leader: self.leader.clone(),
+            members: members.into_iter().map(|it| (it.id, it.session.instance_id, it.metadata)).collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::kafka::{
+        connection::Liveness, groups::member::test_members::*, wire::consumer_protocol::encode_assignment,
+    };
+
+    const MOMENT: Duration = Duration::from_secs(1);
+
+    fn generation(joined: Poll<Result<Joined>>) -> Poll<i32> {
+        joined.map(|joined| joined.unwrap().generation)
+    }
+
+    /// Lets the leader `a` assign the topic `orders` to `owner`.
+    fn assign(group: &mut ClassicGroup, owner: &str, contact: Contact) {
+        let assignments = [(owner.to_owned(), encode_assignment(["orders".to_owned()].iter()))].into();
+        assert!(group.sync(caller("a", group.generation), &assignments, contact).is_ready());
+    }
+
+    /// Returns a stable group whose only member is `a`.
+    fn group_of(first: &MemberSession) -> ClassicGroup {
+        let mut group = ClassicGroup::default();
+        assert_eq!(generation(group.join(&join("a", first.clone()))), Poll::Ready(1));
+        assign(&mut group, "a", first.last_contact.clone());
+        group
+    }
+
+    #[test]
+    fn a_topic_changes_hands_after_all_members_have_joined_again() {
+        let (mut group, now) = (group_of(&session(None, None)), Instant::now());
+        let rejoin = |id| Join { is_new: false, ..join(id, session(None, None)) };
+        assert!(group.join(&join("b", session(None, None))).is_pending());
+        assert_eq!(
+            group.heartbeat(caller("a", 1), Contact::default()),
+            Err(ResponseError::RebalanceInProgress)
+        );
+        assert_eq!(group.check_commit(caller("a", 1), "orders", now), Ok(()));
+        assert_eq!(generation(group.join(&rejoin("a"))), Poll::Ready(2));
+        assert_eq!(generation(group.join(&rejoin("b"))), Poll::Ready(2));
+        assert!(group.sync(caller("b", 2), &BTreeMap::new(), Contact::default()).is_pending());
+        assign(&mut group, "b", Contact::default());
+        for generation in [1, 2] {
+            let commit = group.check_commit(caller("a", generation), "orders", now);
+            assert_eq!(commit, Err(ResponseError::IllegalGeneration));
+        }
+        assert_eq!(group.check_commit(caller("b", 2), "orders", now), Ok(()));
+    }
+
+    #[test]
+    fn a_dynamic_member_is_gone_with_the_connection_of_its_latest_heartbeat() {
+        let ((of_join, first), (of_heartbeat, second)) = (Liveness::channel(), Liveness::channel());
+        let mut group = group_of(&session(None, Some(first)));
+        group.heartbeat(caller("a", 1), Contact { connection: Some(second), ..Contact::default() }).unwrap();
+        drop(of_join);
+        group.expire(Instant::now());
+        assert_eq!(group.state(), "Stable");
+        drop(of_heartbeat);
+        group.expire(Instant::now());
+        assert_eq!(group.state(), "Empty");
+    }
+
+    #[test]
+    fn a_static_member_restarts_without_a_rebalance_and_fences_its_predecessor() {
+        let mut group = group_of(&session(Some("pod"), Some(Liveness::channel().1)));
+        group.expire(Instant::now() + SESSION_TIMEOUT - MOMENT);
+        assert_eq!(generation(group.join(&join("b", session(Some("pod"), None)))), Poll::Ready(1));
+        assert!(group.members()[0].owned.contains("orders"));
+        let old = Caller { instance_id: Some("pod"), ..caller("a", 1) };
+        assert_eq!(group.heartbeat(old, Contact::default()), Err(ResponseError::FencedInstanceId));
+        group.expire(Instant::now() + SESSION_TIMEOUT + MOMENT);
+        assert!(group.is_empty());
+    }
+
+    #[test]
+    fn a_member_that_does_not_join_again_is_removed_after_the_rebalance_timeout() {
+        let mut group = group_of(&session(None, None));
+        assert!(group.join(&join("b", session(None, None))).is_pending());
+        group.expire(Instant::now() + REBALANCE_TIMEOUT - MOMENT);
+        assert_eq!(group.state(), "PreparingRebalance");
+        group.expire(Instant::now() + REBALANCE_TIMEOUT + MOMENT);
+        assert_eq!((group.state(), &*group.leader), ("CompletingRebalance", "b"));
+    }
+
+    #[test]
+    fn a_member_without_a_common_protocol_is_rejected() {
+        let mut group = group_of(&session(None, None));
+        let other =
+            Join { protocols: vec![("sticky".into(), Bytes::new())], ..join("b", session(None, None)) };
+        assert_eq!(group.join(&other), Poll::Ready(Err(ResponseError::InconsistentGroupProtocol)));
+        assert_eq!(group.state(), "Stable");
+    }
+}

@@ -1,0 +1,431 @@
+//! A group in the protocol of KIP-848: the coordinator computes the assignments, and each member converges on its own.
+//! The group can also have members that use the classic protocol, so that users can migrate by a rolling restart.
+//!
+//! ```text
+//!   subscribed ── assignor ──► target ── no other member owns it ──► assigned ⊆ owned, until the member gives it up
+//! ```
+//!
+//! Invariant: a topic is in the `owned` of at most one member.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use kafka_protocol::ResponseError;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    assignor,
+    classic_group::ClassicGroup,
+    member::{Caller, Contact, Join, Joined, MEMBERS_MAX, MemberSession, MemberSummary},
+};
+use crate::kafka::wire::consumer_protocol::{
+    PROTOCOL_TYPE, decode_subscription, encode_assignment, encode_subscription,
+};
+
+type Result<T> = std::result::Result<T, ResponseError>;
+
+/// The epochs with which a member joins, leaves, and leaves for a restart as a static member.
+pub(super) const JOIN_EPOCH: i32 = 0;
+const LEAVE_EPOCH: i32 = -1;
+const STATIC_LEAVE_EPOCH: i32 = -2;
+/// How often a member's subscription is matched against the topics, to find those that were created or deleted.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Topics by name, with Kafka's ids. Classic members need no ids, and have 0.
+pub(super) type TopicIds = BTreeMap<String, u128>;
+
+/// The topics that a member wants.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Subscription {
+    pub(super) names: Vec<String>,
+    /// A regular expression for whole names, or empty.
+    pub(super) pattern: String,
+}
+
+/// A `ConsumerGroupHeartbeat` request.
+#[derive(Clone, Debug)]
+pub(super) struct Heartbeat {
+    pub(super) member_id: String,
+    pub(super) epoch: i32,
+    /// Only `last_contact` counts, unless the member joins.
+    pub(super) session: MemberSession,
+    /// The subscription with the topics that it selects, if it was resolved for this request.
+    pub(super) subscription: Option<(Subscription, TopicIds)>,
+    /// The ids of the topics that the member owns, if they have changed.
+    pub(super) owned: Option<BTreeSet<u128>>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Member {
+    session: MemberSession,
+    is_classic: bool,
+    epoch: i32,
+    /// The member still uses this epoch if it has missed a response.
+    previous_epoch: i32,
+    subscription: Subscription,
+    subscribed: TopicIds,
+    target: BTreeSet<String>,
+    assigned: TopicIds,
+    owned: TopicIds,
+    #[serde(skip)]
+    resolved_at: Option<Instant>,
+    /// Since when the member owns a topic that is not in its target.
+    #[serde(skip)]
+    revoking_since: Option<Instant>,
+}
+
+impl Member {
+    fn new(session: MemberSession, is_classic: bool) -> Self {
+        let (subscription, subscribed, target, assigned, owned) = Default::default();
+        let (epoch, previous_epoch, resolved_at, revoking_since) = (JOIN_EPOCH, JOIN_EPOCH, None, None);
+        Self {
+            session,
+            is_classic,
+            epoch,
+            previous_epoch,
+            subscription,
+            subscribed,
+            target,
+            assigned,
+            owned,
+            resolved_at,
+            revoking_since,
+        }
+    }
+
+    /// Returns the error for a request of this member that is from an earlier epoch.
+    fn stale_epoch(&self) -> ResponseError {
+        if self.is_classic { ResponseError::IllegalGeneration } else { ResponseError::StaleMemberEpoch }
+    }
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct ConsumerGroup {
+    /// The highest epoch of any member so far.
+    epoch: i32,
+    members: BTreeMap<String, Member>,
+    /// Whether the state has to be stored.
+    #[serde(skip)]
+    pub(super) has_changed: bool,
+}
+
+fn without_ids(topics: BTreeSet<String>) -> TopicIds {
+    topics.into_iter().map(|topic| (topic, 0)).collect()
+}
+
+impl ConsumerGroup {
+    /// Converts a classic group, whose members keep their topics. Returns `None` unless they are plain consumers.
+    pub(super) fn from_classic(classic: &ClassicGroup) -> Option<Self> {
+        let convert = |it: MemberSummary| {
+            let subscription =
+                decode_subscription(&it.metadata).filter(|_| classic.protocol_type == PROTOCOL_TYPE)?;
+            let (epoch, owned) = (classic.generation, without_ids(it.owned.clone()));
+            let (subscribed, assigned) = (without_ids(subscription.topics), owned.clone());
+            Some((
+                it.id,
+                Member {
+                    epoch,
+                    subscribed,
+                    target: it.owned,
+                    assigned,
+                    owned,
+                    ..Member::new(it.session, true)
+                },
+            ))
+        };
+        let members = classic.members().into_iter().map(convert).collect::<Option<_>>()?;
+        Some(Self { epoch: classic.generation, members, has_changed: true })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.members.is_empty()
+    }
+
+    /// Returns the closest of Kafka's names for the state of a classic group.
+    pub(super) fn state(&self) -> &'static str {
+        let has_converged = |member: &Member| member.owned.keys().eq(&member.target);
+        if self.members.values().all(has_converged) { "Stable" } else { "CompletingRebalance" }
+    }
+
+    pub(super) fn members(&self) -> Vec<MemberSummary> {
+        let summarize = |(id, member): (&String, &Member)| MemberSummary {
+            id: id.clone(),
+            session: member.session.clone(),
+            metadata: encode_subscription(member.subscribed.keys()),
+            assignment: encode_assignment(member.assigned.keys()),
+            owned: member.owned.keys().cloned().collect(),
+        };
+        self.members.iter().map(summarize).collect()
+    }
+
+    /// Returns a member's subscription, and whether it is time to resolve it again.
+    pub(super) fn subscription(&self, member_id: &str, now: Instant) -> Option<(Subscription, bool)> {
+        let member = self.members.get(member_id)?;
+        Some((member.subscription.clone(), member.resolved_at.is_none_or(|at| now > at + RESOLVE_INTERVAL)))
+    }
+
+    /// Returns the member's epoch and its assignment.
+    pub(super) fn heartbeat(&mut self, request: Heartbeat) -> Result<(i32, TopicIds)> {
+        let Heartbeat { member_id: id, epoch, session, subscription, owned } = request;
+        let contact = session.last_contact.clone();
+        if epoch == JOIN_EPOCH {
+            self.add(&id, &session, false)?;
+        }
+        let member = self.members.get_mut(&id).ok_or(ResponseError::UnknownMemberId)?;
+        if epoch == STATIC_LEAVE_EPOCH && member.session.instance_id.is_some() {
+            (member.epoch, self.has_changed) = (epoch, true);
+            return Ok((epoch, TopicIds::new()));
+        }
+        if [LEAVE_EPOCH, STATIC_LEAVE_EPOCH].contains(&epoch) {
+            self.remove_members(|other, _| other == id);
+            return Ok((epoch, TopicIds::new()));
+        }
+        if member.epoch == STATIC_LEAVE_EPOCH || ![member.epoch, member.previous_epoch].contains(&epoch) {
+            return Err(ResponseError::FencedMemberEpoch);
+        }
+        if let Some(reported) = owned {
+            let before = member.owned.len();
+            member.owned.retain(|topic, id| reported.contains(id) || member.assigned.contains_key(topic));
+            self.has_changed |= member.owned.len() < before;
+        }
+        let now = contact.at;
+        member.session.last_contact = contact;
+        if let Some((subscription, topics)) = subscription {
+            self.has_changed |= member.subscription != subscription;
+            (member.subscription, member.resolved_at) = (subscription, Some(now));
+            self.subscribe(&id, topics);
+        }
+        let member = self.reconcile(&id);
+        Ok((member.epoch, member.assigned.clone()))
+    }
+
+    /// Handles `JoinGroup`. The member reports what it still owns, and never has to wait for the others.
+    pub(super) fn join_classic(&mut self, join: &Join) -> Result<Joined> {
+        let preferred = join.protocols.first().filter(|_| join.protocol_type == PROTOCOL_TYPE);
+        let (protocol, subscription) = preferred
+            .and_then(|(name, metadata)| Some((name.clone(), decode_subscription(metadata)?)))
+            .ok_or(ResponseError::InconsistentGroupProtocol)?;
+        if join.is_new {
+            self.add(&join.member_id, &join.session, true)?;
+        }
+        let member = self.members.get_mut(&join.member_id).ok_or(ResponseError::UnknownMemberId)?;
+        member.session = join.session.clone();
+        member.owned.retain(|topic, _| subscription.owned.contains(topic));
+        member.assigned.retain(|topic, _| subscription.owned.contains(topic));
+        self.has_changed = true;
+        self.subscribe(&join.member_id, without_ids(subscription.topics));
+        Ok(Joined { generation: self.reconcile(&join.member_id).epoch, protocol, ..Joined::default() })
+    }
+
+    pub(super) fn sync_classic(&mut self, caller: Caller<'_>, contact: Contact) -> Result<Bytes> {
+        Ok(encode_assignment(self.touch_classic(caller, contact)?.assigned.keys()))
+    }
+
+    /// Handles `Heartbeat`. The member is told to join again whenever its assignment has to change.
+    pub(super) fn heartbeat_classic(&mut self, caller: Caller<'_>, contact: Contact) -> Result<()> {
+        self.touch_classic(caller, contact)?;
+        match self.available(caller.member_id).keys().eq(self.members[caller.member_id].owned.keys()) {
+            true => Ok(()),
+            false => Err(ResponseError::RebalanceInProgress),
+        }
+    }
+
+    /// Removes a member. An administrator names a static member by its instance id alone.
+    pub(super) fn leave(&mut self, member_id: &str, instance_id: Option<&str>) -> Result<()> {
+        let has_instance_id =
+            |it: &Member| instance_id.is_some() && it.session.instance_id.as_deref() == instance_id;
+        let has_left =
+            self.remove_members(|id, it| id == member_id || member_id.is_empty() && has_instance_id(it));
+        has_left.then_some(()).ok_or(ResponseError::UnknownMemberId)
+    }
+
+    /// Checks that the caller may commit an offset of a topic: one that it owns, or in its current epoch one that no
+    /// member owns.
+    pub(super) fn check_commit(&self, caller: Caller<'_>, topic: &str) -> Result<()> {
+        let member = self.members.get(caller.member_id).ok_or(ResponseError::UnknownMemberId)?;
+        let is_allowed = match member.owned.contains_key(topic) {
+            true => caller.generation <= member.epoch,
+            false => {
+                caller.generation == member.epoch
+                    && !self.members.values().any(|it| it.owned.contains_key(topic))
+            }
+        };
+        is_allowed.then_some(()).ok_or(member.stale_epoch())
+    }
+
+    /// Removes the members that are gone, and those that keep a revoked topic for longer than their rebalance timeout.
+    pub(super) fn expire(&mut self, now: Instant) {
+        for member in self.members.values_mut() {
+            let is_revoking = member.owned.keys().any(|topic| !member.target.contains(topic));
+            member.revoking_since = is_revoking.then(|| member.revoking_since.unwrap_or(now));
+        }
+        self.remove_members(|_, it| {
+            it.session.has_expired(now, false)
+                || it.revoking_since.is_some_and(|at| now > at + it.session.rebalance_timeout)
+        });
+    }
+
+    /// Adds a member. It inherits the target of a previous member with its id, or with its instance id.
+    fn add(&mut self, id: &str, session: &MemberSession, is_classic: bool) -> Result<()> {
+        let is_previous = |(other, it): &(&String, &Member)| {
+            *other == id || session.instance_id.is_some() && it.session.instance_id == session.instance_id
+        };
+        let previous: Vec<_> = self.members.iter().filter(is_previous).collect();
+        let is_running = |(other, it): &(&String, &Member)| {
+            *other != id && it.epoch != STATIC_LEAVE_EPOCH && !it.session.is_disconnected()
+        };
+        if !is_classic && previous.iter().any(is_running) {
+            return Err(ResponseError::UnreleasedInstanceId);
+        }
+        if self.members.len() - previous.len() >= MEMBERS_MAX {
+            return Err(ResponseError::GroupMaxSizeReached);
+        }
+        let mut member = Member::new(session.clone(), is_classic);
+        for other in previous.into_iter().map(|(other, _)| other.clone()).collect::<Vec<_>>() {
+            let replaced = self.members.remove(&other).expect("it is a member");
+            member.subscribed.extend(replaced.subscribed);
+            member.target.extend(replaced.target);
+        }
+        self.members.insert(id.to_owned(), member);
+        self.has_changed = true;
+        Ok(())
+    }
+
+    fn touch_classic(&mut self, caller: Caller<'_>, contact: Contact) -> Result<&Member> {
+        let member = self.members.get_mut(caller.member_id).ok_or(ResponseError::UnknownMemberId)?;
+        member.session.last_contact = contact;
+        if caller.generation == member.epoch { Ok(member) } else { Err(ResponseError::IllegalGeneration) }
+    }
+
+    fn subscribe(&mut self, id: &str, topics: TopicIds) {
+        if let Some(member) = self.members.get_mut(id).filter(|member| member.subscribed != topics) {
+            member.subscribed = topics;
+            self.update_targets();
+        }
+    }
+
+    /// Returns whether any member was removed.
+    fn remove_members(&mut self, is_gone: impl Fn(&str, &Member) -> bool) -> bool {
+        let before = self.members.len();
+        self.members.retain(|id, member| !is_gone(id, member));
+        let has_removed = self.members.len() < before;
+        if has_removed {
+            self.update_targets();
+        }
+        has_removed
+    }
+
+    fn update_targets(&mut self) {
+        let current: Vec<_> =
+            self.members.values().map(|it| (it.subscribed.keys().collect(), &it.target)).collect();
+        for (target, member) in assignor::assign(&current).into_iter().zip(self.members.values_mut()) {
+            member.target = target;
+        }
+        self.has_changed = true;
+    }
+
+    /// Returns the part of a member's target that no other member owns.
+    fn available(&self, id: &str) -> TopicIds {
+        let member = &self.members[id];
+        let is_free = |topic: &String| {
+            member.owned.contains_key(topic)
+                || !self.members.values().any(|other| other.owned.contains_key(topic))
+        };
+        let available =
+            member.subscribed.iter().filter(|(topic, _)| member.target.contains(*topic) && is_free(topic));
+        available.map(|(topic, id)| (topic.clone(), *id)).collect()
+    }
+
+    /// Moves a member's assignment towards its target, in a new epoch.
+    fn reconcile(&mut self, id: &str) -> &Member {
+        let available = self.available(id);
+        let member = self.members.get_mut(id).expect("the caller is a member");
+        if member.assigned != available || member.epoch == JOIN_EPOCH {
+            self.epoch += 1;
+            (member.previous_epoch, member.epoch) = (member.epoch, self.epoch);
+            member.owned.extend(available.clone());
+            (member.assigned, self.has_changed) = (available, true);
+        }
+        member
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kafka::groups::member::test_members::*;
+
+    /// A member that subscribes to the topics `a` and `orders`, whose ids are 1 and 2.
+    struct Consumer(Heartbeat);
+
+    impl Consumer {
+        fn new(id: &str, instance_id: Option<&str>) -> Self {
+            let topics = [("a".to_owned(), 1), ("orders".to_owned(), 2)].into();
+            let (session, subscription) =
+                (session(instance_id, None), Some((Subscription::default(), topics)));
+            Self(Heartbeat { member_id: id.into(), epoch: JOIN_EPOCH, session, subscription, owned: None })
+        }
+
+        /// Sends a heartbeat, and returns the ids of the assigned topics. The next heartbeat reports those as owned.
+        fn heartbeat(&mut self, group: &mut ConsumerGroup) -> Result<Vec<u128>> {
+            let (epoch, assigned) = group.heartbeat(self.0.clone())?;
+            (self.0.epoch, self.0.owned) = (epoch, Some(assigned.values().copied().collect()));
+            Ok(assigned.into_values().collect())
+        }
+    }
+
+    #[test]
+    fn a_topic_moves_only_after_its_owner_has_given_it_up() {
+        let (mut group, mut old, mut new) =
+            (ConsumerGroup::default(), Consumer::new("x", None), Consumer::new("y", None));
+        assert_eq!(old.heartbeat(&mut group), Ok(vec![1, 2]));
+        assert_eq!(new.heartbeat(&mut group), Ok(vec![]));
+        assert_eq!(old.heartbeat(&mut group), Ok(vec![2]));
+        assert_eq!(new.heartbeat(&mut group), Ok(vec![]));
+        assert_eq!(group.check_commit(caller("x", 1), "a"), Ok(()));
+        assert_eq!(old.heartbeat(&mut group), Ok(vec![2]));
+        assert_eq!(new.heartbeat(&mut group), Ok(vec![1]));
+        assert_eq!(group.check_commit(caller("x", old.0.epoch), "a"), Err(ResponseError::StaleMemberEpoch));
+        assert_eq!(group.state(), "Stable");
+    }
+
+    #[test]
+    fn a_member_that_keeps_a_revoked_topic_is_removed_after_its_rebalance_timeout() {
+        let (mut group, mut old, mut new) =
+            (ConsumerGroup::default(), Consumer::new("x", None), Consumer::new("y", None));
+        old.heartbeat(&mut group).unwrap();
+        new.heartbeat(&mut group).unwrap();
+        group.expire(Instant::now());
+        group.expire(Instant::now() + REBALANCE_TIMEOUT + Duration::from_secs(1));
+        assert_eq!(new.heartbeat(&mut group), Ok(vec![1, 2]));
+        assert_eq!(old.heartbeat(&mut group), Err(ResponseError::UnknownMemberId));
+    }
+
+    #[test]
+    fn a_static_member_is_replaced_only_after_it_has_left() {
+        let mut group = ConsumerGroup::default();
+        let (mut old, mut new) = (Consumer::new("x", Some("pod")), Consumer::new("y", Some("pod")));
+        old.heartbeat(&mut group).unwrap();
+        assert_eq!(new.heartbeat(&mut group), Err(ResponseError::UnreleasedInstanceId));
+        old.0.epoch = STATIC_LEAVE_EPOCH;
+        old.heartbeat(&mut group).unwrap();
+        assert_eq!(new.heartbeat(&mut group), Ok(vec![1, 2]));
+    }
+
+    #[test]
+    fn a_classic_member_keeps_its_topic_when_its_group_is_converted() {
+        let mut classic = ClassicGroup::default();
+        assert!(classic.join(&join("old", session(None, None))).is_ready());
+        let assignments = [("old".to_owned(), encode_assignment(["orders".to_owned()].iter()))].into();
+        assert!(classic.sync(caller("old", 1), &assignments, Contact::default()).is_ready());
+        let (mut group, mut new) =
+            (ConsumerGroup::from_classic(&classic).unwrap(), Consumer::new("new", None));
+        assert_eq!(new.heartbeat(&mut group), Ok(vec![1]));
+        assert_eq!(group.heartbeat_classic(caller("old", 1), Contact::default()), Ok(()));
+        group.leave("old", None).unwrap();
+        assert_eq!(new.heartbeat(&mut group), Ok(vec![1, 2]));
+    }
+}

@@ -1,0 +1,130 @@
+//! `ConsumerGroupHeartbeat`, the only request with which a member takes part in the protocol of KIP-848.
+
+use futures_util::future::try_join_all;
+use kafka_protocol::{
+    ResponseError,
+    messages::{
+        ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
+        consumer_group_heartbeat_response::{Assignment, TopicPartitions},
+    },
+};
+use regex::RegexBuilder;
+use sequor_client::protocol::{TopicAccess, check_topic_name};
+use uuid::Uuid;
+
+use super::{
+    authorize,
+    consumer_group::{Heartbeat, JOIN_EPOCH, Subscription, TopicIds},
+    membership::{new_member_id, session},
+};
+use crate::kafka::{
+    connection::Connection,
+    error::{ErrorFields as _, KafkaError, Result},
+    topics::topic_uuid,
+    user::Permissions,
+};
+
+/// The interval between a member's heartbeats. A member learns of a topic at its next heartbeat.
+const HEARTBEAT_INTERVAL_MS: i32 = 1000;
+/// How long a member may stay connected without a heartbeat. Kafka's default is the same.
+const SESSION_TIMEOUT_MS: i32 = 45_000;
+/// The names of Kafka's assignors. With one partition for each topic, sequor uses the same one for both.
+const ASSIGNORS: [&str; 2] = ["uniform", "range"];
+/// Maximum size of a compiled pattern in bytes.
+const PATTERN_BYTES_MAX: usize = 1 << 20;
+
+pub(in crate::kafka) async fn heartbeat(
+    connection: &Connection,
+    request: ConsumerGroupHeartbeatRequest,
+    client_id: &str,
+) -> ConsumerGroupHeartbeatResponse {
+    let member_id =
+        if request.member_id.is_empty() { new_member_id(client_id) } else { request.member_id.to_string() };
+    let handled = handle(connection, &request, &member_id, client_id).await;
+    let response = ConsumerGroupHeartbeatResponse::default()
+        .with_error_code(handled.error_code())
+        .with_error_message(handled.error_message());
+    let Ok((epoch, assigned)) = handled else { return response };
+    let partition =
+        |id| TopicPartitions::default().with_topic_id(Uuid::from_u128(id)).with_partitions(vec![0]);
+    let assignment =
+        Assignment::default().with_topic_partitions(assigned.into_values().map(partition).collect());
+    // Each change of the assignment starts a new epoch. After an error, a client repeats all fields.
+    let needs_assignment = epoch != request.member_epoch || request.rebalance_timeout_ms >= 0;
+    response
+        .with_member_id(Some(member_id.into()))
+        .with_member_epoch(epoch)
+        .with_heartbeat_interval_ms(HEARTBEAT_INTERVAL_MS)
+        .with_assignment(Some(assignment).filter(|_| needs_assignment && epoch > JOIN_EPOCH))
+}
+
+async fn handle(
+    connection: &Connection,
+    request: &ConsumerGroupHeartbeatRequest,
+    member_id: &str,
+    client_id: &str,
+) -> Result<(i32, TopicIds)> {
+    let ((id, permissions), coordinator) =
+        (authorize(connection, &request.group_id).await?, &connection.server.coordinator);
+    if request.server_assignor.as_deref().is_some_and(|name| !ASSIGNORS.contains(&name)) {
+        return Err(KafkaError::new(
+            ResponseError::UnsupportedAssignor,
+            "use the assignor `uniform` or `range`",
+        ));
+    }
+    let timeouts = (SESSION_TIMEOUT_MS, request.rebalance_timeout_ms);
+    let session = session(connection, client_id, request.instance_id.as_deref(), timeouts);
+    let (known, _) =
+        coordinator.update(&id, |group| group.subscription(member_id, session.last_contact.at)).await?;
+    let (known, is_due) =
+        known.filter(|_| request.member_epoch != JOIN_EPOCH).unwrap_or((Subscription::default(), true));
+    let names =
+        request.subscribed_topic_names.as_ref().map(|names| names.iter().map(|it| it.to_string()).collect());
+    let wanted = Subscription {
+        names: names.unwrap_or_else(|| known.names.clone()),
+        pattern: request.subscribed_topic_regex.as_deref().unwrap_or(&known.pattern).to_owned(),
+    };
+    let subscription = match request.member_epoch >= JOIN_EPOCH && (is_due || wanted != known) {
+        true => Some((wanted.clone(), resolve(connection, &permissions, &wanted).await?)),
+        false => None,
+    };
+    let owned = request.topic_partitions.as_ref().map(|owned| {
+        owned
+            .iter()
+            .filter(|topic| !topic.partitions.is_empty())
+            .map(|topic| topic.topic_id.as_u128())
+            .collect()
+    });
+    let heartbeat =
+        Heartbeat { member_id: member_id.into(), epoch: request.member_epoch, session, subscription, owned };
+    Ok(coordinator.update(&id, |group| group.consumer_heartbeat(heartbeat)).await?.0?)
+}
+
+/// Returns the existing topics that a subscription selects. A pattern selects only topics that the user may read.
+async fn resolve(
+    connection: &Connection,
+    permissions: &Permissions,
+    subscription: &Subscription,
+) -> Result<TopicIds> {
+    let (server, unavailable) = (&connection.server, |error| KafkaError::from(error).for_group());
+    subscription.names.iter().try_for_each(|name| permissions.require_describe(name))?;
+    let names = subscription.names.iter().filter(|name| check_topic_name(name).is_ok());
+    let lookups: Vec<_> = names.map(|name| connection.user.client.topic(name)).collect();
+    let mut topics: Vec<_> =
+        try_join_all(lookups).await.map_err(unavailable)?.into_iter().flatten().collect();
+    if !subscription.pattern.is_empty() {
+        let pattern = RegexBuilder::new(&format!("^(?:{})$", subscription.pattern))
+            .size_limit(PATTERN_BYTES_MAX)
+            .build();
+        let pattern = pattern
+            .map_err(|error| KafkaError::new(ResponseError::InvalidRegularExpression, error.to_string()))?;
+        let all = server.users.gateway.client.topics("").await.map_err(unavailable)?.into_iter();
+        topics.extend(all.filter(|it| {
+            pattern.is_match(&it.name) && permissions.allows_topic(TopicAccess::Read, &it.name)
+        }));
+    }
+    Ok(topics
+        .into_iter()
+        .map(|topic| (topic.name, topic_uuid(server.timeline, topic.id).as_u128()))
+        .collect())
+}

@@ -1,0 +1,199 @@
+//! Holds the groups that this gateway coordinates, and stores each change of a group by compare-and-set.
+//!
+//! Two gateways may both coordinate a group for a moment, while their lists of gateways differ. Only one of them can
+//! store a change or commit an offset. The other one drops its copy, and tells its clients to find the coordinator again.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::Poll,
+    time::{Duration, Instant},
+};
+
+use futures_util::future::join_all;
+use kafka_protocol::ResponseError;
+use sequor_client::{Compare, CompareOp, KeyRange, Kv, Op, RangeQuery, Transaction, protocol::Revision};
+use tokio::{
+    sync::{self, Notify},
+    time::{sleep, timeout},
+};
+
+use super::{group::Group, group_id::GroupId};
+use crate::kafka::{
+    connection::Liveness,
+    error::{KafkaError, Result},
+    gateways::{Gateways, responsible_for},
+};
+
+/// Interval at which members are expired in a group without requests.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a waiting request checks whether the members that it waits for are gone.
+const WAIT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A group, and the revision of its key. That is 0 if the group is empty.
+#[derive(Debug, Default)]
+pub(super) struct StoredGroup {
+    pub(super) group: Group,
+    pub(super) revision: Revision,
+    /// The topics that have an owner key.
+    owned: BTreeSet<String>,
+}
+
+impl StoredGroup {
+    pub(super) async fn load(kv: &Kv, id: &GroupId) -> Result<Self> {
+        let Some(item) = kv.get(id.members_key()).await? else { return Ok(Self::default()) };
+        // If another version has written the group in another format, its members join again.
+        let group: Group = postcard::from_bytes(&item.value.unwrap_or_default()).unwrap_or_default();
+        Ok(Self { owned: owned_topics(&group), group, revision: item.modified })
+    }
+
+    async fn store(&mut self, kv: &Kv, id: &GroupId) -> Result<()> {
+        let owned = owned_topics(&self.group);
+        let members = match self.group.is_empty() {
+            true => Op::delete(KeyRange::One(id.members_key())),
+            false => {
+                Op::put(id.members_key(), postcard::to_stdvec(&self.group).expect("a group is serializable"))
+            }
+        };
+        let gained = owned.difference(&self.owned).map(|topic| Op::put(id.owner_key(topic), ""));
+        let lost = self.owned.difference(&owned).map(|topic| Op::delete(KeyRange::One(id.owner_key(topic))));
+        let transaction = Transaction::new().when(is_unchanged(id, self.revision)).then(members);
+        let done = kv.transact(gained.chain(lost).fold(transaction, Transaction::then)).await?;
+        if done.failed_compare.is_some() {
+            return Err(ResponseError::NotCoordinator.into());
+        }
+        (self.revision, self.owned) =
+            (if self.group.is_empty() { Revision(0) } else { done.revision }, owned);
+        Ok(())
+    }
+}
+
+fn owned_topics(group: &Group) -> BTreeSet<String> {
+    group.summary().members.into_iter().flat_map(|member| member.owned).collect()
+}
+
+/// Returns the condition that a group's key still has this revision.
+pub(super) fn is_unchanged(id: &GroupId, revision: Revision) -> Compare {
+    Compare::Modified(KeyRange::One(id.members_key()), CompareOp::Equal, revision)
+}
+
+/// Returns the groups that have members.
+pub(super) async fn stored_groups(kv: &Kv) -> Result<Vec<GroupId>> {
+    let keys = kv.all(RangeQuery::new(GroupId::all_keys("state")).keys_only()).await?.page.items;
+    Ok(keys.iter().filter_map(|item| GroupId::from_members_key(&item.key)).collect())
+}
+
+#[derive(Debug, Default)]
+struct Slot {
+    /// `None` if the group has to be loaded.
+    stored: sync::Mutex<Option<StoredGroup>>,
+    changed: Notify,
+}
+
+#[derive(Debug)]
+pub(in crate::kafka) struct Coordinator {
+    /// A handle with the gateway's own permissions.
+    kv: Kv,
+    gateways: Arc<Gateways>,
+    slots: Mutex<HashMap<GroupId, Arc<Slot>>>,
+}
+
+impl Coordinator {
+    pub(in crate::kafka) fn new(kv: Kv, gateways: Arc<Gateways>) -> Self {
+        Self { kv, gateways, slots: Mutex::default() }
+    }
+
+    fn slots(&self) -> MutexGuard<'_, HashMap<GroupId, Arc<Slot>>> {
+        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn slot(&self, id: &GroupId) -> Arc<Slot> {
+        Arc::clone(self.slots().entry(id.clone()).or_default())
+    }
+
+    /// Applies `change` to a group, and stores the group if it has changed. Also returns the group's revision.
+    ///
+    /// # Errors
+    /// Returns `NotCoordinator` if another gateway coordinates the group, and `CoordinatorNotAvailable` if the brokers
+    /// do not respond.
+    pub(super) async fn update<T>(
+        &self,
+        id: &GroupId,
+        change: impl FnOnce(&mut Group) -> T,
+    ) -> Result<(T, Revision)> {
+        let slot = self.slot(id);
+        let mut guard = slot.stored.lock().await;
+        // After a failure or a cancellation, the slot stays empty, so no member sees a state that is not stored.
+        let cached = guard.take();
+        if *responsible_for(id.as_str(), &self.gateways.subscribe().borrow()) != self.gateways.own {
+            return Err(ResponseError::NotCoordinator.into());
+        }
+        let mut stored = match cached {
+            Some(stored) => stored,
+            None => StoredGroup::load(&self.kv, id).await.map_err(KafkaError::for_group)?,
+        };
+        stored.group.expire(Instant::now());
+        let result = change(&mut stored.group);
+        if stored.group.take_changed() {
+            stored.store(&self.kv, id).await.map_err(KafkaError::for_group)?;
+            slot.changed.notify_waiters();
+        }
+        Ok((result, guard.insert(stored).revision))
+    }
+
+    /// Repeats `attempt` until it is ready, or until the client's connection ends.
+    pub(super) async fn wait<T>(
+        &self,
+        id: &GroupId,
+        connection: &Liveness,
+        mut attempt: impl FnMut(&mut Group) -> Poll<Result<T, ResponseError>>,
+    ) -> Result<T> {
+        let slot = self.slot(id);
+        while !connection.is_closed() {
+            let changed = slot.changed.notified();
+            if let (Poll::Ready(result), _) = self.update(id, &mut attempt).await? {
+                return Ok(result?);
+            }
+            let _elapsed = timeout(WAIT_INTERVAL, changed).await;
+        }
+        Err(ResponseError::UnknownMemberId.into())
+    }
+
+    /// Drops the copy of a group if it has this revision, which the brokers have reported as outdated.
+    pub(super) async fn invalidate(&self, id: &GroupId, revision: Revision) {
+        self.slot(id).stored.lock().await.take_if(|stored| stored.revision == revision);
+    }
+
+    /// Expires members, and adopts the groups of gateways that are gone. Never returns.
+    pub(in crate::kafka) async fn run(&self) {
+        let mut gateways = self.gateways.subscribe();
+        let mut needs_adoption = true;
+        loop {
+            if needs_adoption && let Ok(stored) = stored_groups(&self.kv).await {
+                stored.iter().for_each(|id| drop(self.slot(id)));
+                needs_adoption = false;
+            }
+            let ids: Vec<_> = self.slots().keys().cloned().collect();
+            join_all(ids.iter().map(|id| self.expire(id))).await;
+            sleep(EXPIRY_INTERVAL).await;
+            needs_adoption |= gateways.borrow_and_update().has_changed();
+        }
+    }
+
+    /// Expires the members of a group, and frees its slot if this gateway has nothing to do for it.
+    async fn expire(&self, id: &GroupId) {
+        let is_unneeded = match self.update(id, |group| group.is_empty()).await {
+            Ok((is_empty, _)) => is_empty,
+            Err(error) => error.code == ResponseError::NotCoordinator,
+        };
+        let mut slots = self.slots();
+        let is_unused = |slot: &Arc<Slot>| {
+            let has_members =
+                |stored: &Option<StoredGroup>| stored.as_ref().is_some_and(|it| !it.group.is_empty());
+            Arc::strong_count(slot) == 1 && slot.stored.try_lock().is_ok_and(|stored| !has_members(&stored))
+        };
+        if is_unneeded && slots.get(id).is_some_and(is_unused) {
+            slots.remove(id);
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! A group in either protocol. An empty group is classic. It is converted when a member with the protocol of KIP-848
+//! joins, and stays converted until it is empty again.
+
+use std::{collections::BTreeMap, mem::take, task::Poll, time::Instant};
+
+use bytes::Bytes;
+use kafka_protocol::ResponseError;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    classic_group::ClassicGroup,
+    consumer_group::{ConsumerGroup, Heartbeat, JOIN_EPOCH, Subscription, TopicIds},
+    member::{Caller, Contact, Join, Joined, MemberSummary},
+};
+use crate::kafka::wire::consumer_protocol::PROTOCOL_TYPE;
+
+type Result<T> = std::result::Result<T, ResponseError>;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Group {
+    Classic(ClassicGroup),
+    Consumer(ConsumerGroup),
+}
+
+/// A group as `DescribeGroups` reports it.
+#[derive(Debug)]
+pub(super) struct GroupSummary {
+    pub(super) state: &'static str,
+    pub(super) protocol_type: String,
+    pub(super) protocol: String,
+    pub(super) members: Vec<MemberSummary>,
+}
+
+impl Default for Group {
+    fn default() -> Self {
+        Self::Classic(ClassicGroup::default())
+    }
+}
+
+impl Group {
+    pub(super) fn is_empty(&self) -> bool {
+        match self {
+            Self::Classic(group) => group.is_empty(),
+            Self::Consumer(group) => group.is_empty(),
+        }
+    }
+
+    /// Returns whether the state has changed since the last call, and has to be stored.
+    pub(super) fn take_changed(&mut self) -> bool {
+        let has_changed = match self {
+            Self::Classic(group) => take(&mut group.has_changed),
+            Self::Consumer(group) => take(&mut group.has_changed),
+        };
+        if self.is_empty() {
+            *self = Self::default();
+        }
+        has_changed
+    }
+
+    pub(super) fn summary(&self) -> GroupSummary {
+        let (state, protocol_type, protocol, members) = match self {
+            _ if self.is_empty() => ("Empty", PROTOCOL_TYPE, "", Vec::new()),
+            Self::Classic(group) => (group.state(), &*group.protocol_type, &*group.protocol, group.members()),
+            Self::Consumer(group) => (group.state(), PROTOCOL_TYPE, "uniform", group.members()),
+        };
+        GroupSummary { state, protocol_type: protocol_type.into(), protocol: protocol.into(), members }
+    }
+
+    /// Removes the members that are gone.
+    pub(super) fn expire(&mut self, now: Instant) {
+        match self {
+            Self::Classic(group) => group.expire(now),
+            Self::Consumer(group) => group.expire(now),
+        }
+    }
+
+    pub(super) fn join(&mut self, join: &Join) -> Poll<Result<Joined>> {
+        match self {
+            Self::Classic(group) => group.join(join),
+            Self::Consumer(group) if group.is_empty() => {
+                *self = Self::default();
+                self.join(join)
+            }
+            Self::Consumer(group) => Poll::Ready(group.join_classic(join)),
+        }
+    }
+
+    pub(super) fn sync(
+        &mut self,
+        caller: Caller<'_>,
+        assignments: &BTreeMap<String, Bytes>,
+        contact: Contact,
+    ) -> Poll<Result<Bytes>> {
+        match self {
+            Self::Classic(group) => group.sync(caller, assignments, contact),
+            Self::Consumer(group) => Poll::Ready(group.sync_classic(caller, contact)),
+        }
+    }
+
+    pub(super) fn heartbeat(&mut self, caller: Caller<'_>, contact: Contact) -> Result<()> {
+        match self {
+            Self::Classic(group) => group.heartbeat(caller, contact),
+            Self::Consumer(group) => group.heartbeat_classic(caller, contact),
+        }
+    }
+
+    pub(super) fn leave(&mut self, member_id: &str, instance_id: Option<&str>, now: Instant) -> Result<()> {
+        match self {
+            Self::Classic(group) => group.leave(member_id, instance_id, now),
+            Self::Consumer(group) => group.leave(member_id, instance_id),
+        }
+    }
+
+    /// See [`ConsumerGroup::subscription`].
+    pub(super) fn subscription(&self, member_id: &str, now: Instant) -> Option<(Subscription, bool)> {
+        match self {
+            Self::Classic(_) => None,
+            Self::Consumer(group) => group.subscription(member_id, now),
+        }
+    }
+
+    /// See [`ConsumerGroup::heartbeat`].
+    pub(super) fn consumer_heartbeat(&mut self, request: Heartbeat) -> Result<(i32, TopicIds)> {
+        match self {
+            Self::Classic(group) if request.epoch == JOIN_EPOCH => {
+                *self =
+                    Self::Consumer(ConsumerGroup::from_classic(group).ok_or(ResponseError::GroupIdNotFound)?);
+                self.consumer_heartbeat(request)
+            }
+            Self::Classic(_) => Err(ResponseError::UnknownMemberId),
+            Self::Consumer(group) => group.heartbeat(request),
+        }
+    }
+
+    /// Checks that the caller may commit an offset of a topic. A client that is no member may if the group is empty.
+    pub(super) fn check_commit(&mut self, caller: Caller<'_>, topic: &str, now: Instant) -> Result<()> {
+        match self {
+            _ if self.is_empty() && caller.generation < 0 => Ok(()),
+            Self::Classic(group) => group.check_commit(caller, topic, now),
+            Self::Consumer(group) => group.check_commit(caller, topic),
+        }
+    }
+}

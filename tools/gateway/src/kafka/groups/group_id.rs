@@ -1,0 +1,116 @@
+//! The id of a Kafka group, and the keys that belong to it.
+//!
+//! For each topic, a Kafka group is one of sequor's consumer groups, named `kafka/GROUP/TOPIC`. So the brokers compute
+//! its lag, and `consumer list`, `top` and the metrics show it.
+//!
+//! ```text
+//!   \0state\0kafka/GROUP\0members               the members and their assignments, unless the group is empty
+//!   \0position\0kafka/GROUP/TOPIC\0             the committed offset
+//!   \0state\0kafka/GROUP/TOPIC\0metadata        the text that was committed with it, unless that is empty
+//!   \0lock\0consumer/kafka/GROUP/TOPIC\0owner   exists while a member owns the topic; the brokers count it as a member
+//! ```
+
+use bytes::Bytes;
+use kafka_protocol::ResponseError;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use sequor_client::{KeyRange, protocol::AclRule, reserved_keys::reserved_prefix};
+
+use crate::kafka::error::{KafkaError, Result};
+
+const PREFIX: &str = "kafka/";
+/// The characters that are percent-encoded in a group's name, apart from those that are not ASCII.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/').add(b'*').add(b',').add(b' ');
+/// Maximum length of an encoded name in bytes, so that it fits into a key together with a topic.
+const NAME_BYTES_MAX: usize = 3500;
+
+/// A Kafka group. It holds `kafka/` and the encoded name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct GroupId(String);
+
+impl GroupId {
+    /// # Errors
+    /// Returns `InvalidGroupId` if the name is empty or too long.
+    pub(super) fn new(name: &str) -> Result<Self> {
+        let encoded = utf8_percent_encode(name, ESCAPED).to_string();
+        if !(1..=NAME_BYTES_MAX).contains(&encoded.len()) {
+            let text = format!("a group id must have 1 to {NAME_BYTES_MAX} bytes after percent-encoding");
+            return Err(KafkaError::new(ResponseError::InvalidGroupId, text));
+        }
+        Ok(Self(format!("{PREFIX}{encoded}")))
+    }
+
+    /// Splits the name of one of sequor's consumer groups into the Kafka group and the topic.
+    pub(super) fn split(name: &str) -> Option<(Self, &str)> {
+        let (encoded, topic) = name.strip_prefix(PREFIX)?.split_once('/')?;
+        Some((Self(format!("{PREFIX}{encoded}")), topic))
+    }
+
+    /// Returns the group whose members this key holds.
+    pub(super) fn from_members_key(key: &[u8]) -> Option<Self> {
+        let name = str::from_utf8(key).ok()?.strip_prefix("\0state\0")?.strip_suffix("\0members")?;
+        Some(Self(name.to_owned())).filter(|_| name.strip_prefix(PREFIX).is_some_and(|it| !it.contains('/')))
+    }
+
+    /// Returns the keys of this kind, such as `position`, of all Kafka groups.
+    pub(super) fn all_keys(kind: &str) -> KeyRange {
+        KeyRange::prefix(format!("\0{kind}\0{PREFIX}"))
+    }
+
+    /// Returns the name as Kafka clients know it.
+    pub(super) fn kafka_name(&self) -> String {
+        percent_decode_str(&self.0[PREFIX.len()..]).decode_utf8_lossy().into_owned()
+    }
+
+    pub(super) fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns the rule that allows using the group.
+    pub(super) fn acl_rule(&self) -> AclRule {
+        AclRule::TopicGroup(self.as_str().into())
+    }
+
+    /// Returns the name of sequor's consumer group for a topic.
+    pub(super) fn name_for(&self, topic: &str) -> String {
+        format!("{}/{topic}", self.0)
+    }
+
+    /// Returns the group's keys of this kind for all topics.
+    pub(super) fn topic_keys(&self, kind: &str) -> KeyRange {
+        KeyRange::prefix(format!("\0{kind}\0{}/", self.0))
+    }
+
+    pub(super) fn members_key(&self) -> Bytes {
+        [&reserved_prefix("state", &self.0)[..], b"members"].concat().into()
+    }
+
+    pub(super) fn position_key(&self, topic: &str) -> Bytes {
+        reserved_prefix("position", &self.name_for(topic))
+    }
+
+    pub(super) fn metadata_key(&self, topic: &str) -> Bytes {
+        [&reserved_prefix("state", &self.name_for(topic))[..], b"metadata"].concat().into()
+    }
+
+    pub(super) fn owner_key(&self, topic: &str) -> Bytes {
+        [&reserved_prefix("lock", &format!("consumer/{}", self.name_for(topic)))[..], b"owner"]
+            .concat()
+            .into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_text_is_a_group_that_stays_apart_from_its_topics() {
+        for name in ["billing", "a/b", "*", "line\nend", "\0members", "50%", "größe"] {
+            let id = GroupId::new(name).unwrap();
+            assert_eq!(id.kafka_name(), name);
+            assert_eq!(GroupId::split(&id.name_for("account/42")), Some((id.clone(), "account/42")));
+            assert_eq!(GroupId::from_members_key(&id.members_key()), Some(id.clone()));
+            assert_eq!(id.acl_rule().to_string().parse(), Ok(id.acl_rule()));
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! `FindCoordinator`, and the requests of the classic protocol: `JoinGroup`, `SyncGroup`, `Heartbeat` and `LeaveGroup`.
+
+use std::{
+    ops::RangeInclusive,
+    time::{Duration, Instant},
+};
+
+use kafka_protocol::{
+    ResponseError,
+    messages::{
+        BrokerId, FindCoordinatorRequest, FindCoordinatorResponse, HeartbeatRequest, HeartbeatResponse,
+        JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse, SyncGroupRequest,
+        SyncGroupResponse, join_group_response::JoinGroupResponseMember,
+        leave_group_response::MemberResponse,
+    },
+    protocol::StrBytes,
+};
+
+use super::{
+    authorize,
+    group_id::GroupId,
+    member::{Caller, Contact, Join, Joined, MemberSession},
+};
+use crate::kafka::{
+    connection::Connection,
+    error::{ErrorFields as _, KafkaError, Result},
+    gateways::responsible_for,
+};
+
+/// The key types of `FindCoordinator`.
+const GROUP_KEY: i8 = 0;
+const TRANSACTION_KEY: i8 = 1;
+/// The allowed session timeouts in milliseconds. Kafka's maximum is the same.
+const SESSION_TIMEOUTS_MS: RangeInclusive<i32> = 1000..=1_800_000;
+
+pub(super) fn contact(connection: &Connection) -> Contact {
+    Contact { at: Instant::now(), connection: Some(connection.liveness.clone()) }
+}
+
+pub(super) fn session(
+    connection: &Connection,
+    client_id: &str,
+    instance_id: Option<&str>,
+    (session_timeout_ms, rebalance_timeout_ms): (i32, i32),
+) -> MemberSession {
+    // Version 0 of `JoinGroup` has no rebalance timeout.
+    let duration = |ms: i32| Duration::from_millis(u64::try_from(ms).unwrap_or(session_timeout_ms as u64));
+    MemberSession {
+        client_id: client_id.to_owned(),
+        host: format!("/{}", connection.host),
+        instance_id: instance_id.map(str::to_owned),
+        session_timeout: duration(session_timeout_ms),
+        rebalance_timeout: duration(rebalance_timeout_ms),
+        last_contact: contact(connection),
+    }
+}
+
+/// Returns the id of a member that joins for the first time.
+pub(super) fn new_member_id(client_id: &str) -> String {
+    format!("{}-{:032x}", &client_id[..client_id.floor_char_boundary(200)], rand::random::<u128>())
+}
+
+pub(in crate::kafka) fn find_coordinator(
+    connection: &Connection,
+    request: &FindCoordinatorRequest,
+) -> FindCoordinatorResponse {
+    let found = match request.key_type {
+        GROUP_KEY => GroupId::new(&request.key),
+        TRANSACTION_KEY => Err(KafkaError::no_transactions()),
+        _ => Err(ResponseError::InvalidRequest.into()),
+    };
+    let response = FindCoordinatorResponse::default()
+        .with_error_code(found.error_code())
+        .with_error_message(found.error_message());
+    let Ok(id) = found else { return response.with_node_id(BrokerId(-1)).with_port(-1) };
+    let address = responsible_for(id.as_str(), &connection.server.gateways.subscribe().borrow()).clone();
+    response.with_node_id(address.id()).with_port(address.port.into()).with_host(address.host.into())
+}
+
+pub(in crate::kafka) async fn join(
+    connection: &Connection,
+    request: JoinGroupRequest,
+    client_id: &str,
+) -> JoinGroupResponse {
+    let is_new = request.member_id.is_empty();
+    let timeouts = (request.session_timeout_ms, request.rebalance_timeout_ms);
+    let mut join = Join {
+        member_id: if is_new { new_member_id(client_id) } else { request.member_id.to_string() },
+        is_new,
+        session: session(connection, client_id, request.group_instance_id.as_deref(), timeouts),
+        protocol_type: request.protocol_type.to_string(),
+        protocols: request.protocols.into_iter().map(|it| (it.name.to_string(), it.metadata)).collect(),
+    };
+    let joined = async {
+        let (id, _) = authorize(connection, &request.group_id).await?;
+        if !SESSION_TIMEOUTS_MS.contains(&request.session_timeout_ms) {
+            return Err(ResponseError::InvalidSessionTimeout.into());
+        }
+        let attempt = |group: &mut super::group::Group| {
+            join.session.last_contact.at = Instant::now();
+            let joined = group.join(&join);
+            join.is_new = false;
+            joined
+        };
+        connection.server.coordinator.wait(&id, &connection.liveness, attempt).await
+    };
+    let joined: Result<Joined> = joined.await;
+    let response = JoinGroupResponse::default().with_error_code(joined.error_code());
+    let Ok(Joined { generation, protocol, leader, members }) = joined else {
+        return response.with_member_id(request.member_id);
+    };
+    let describe = |(id, instance_id, metadata): (String, Option<String>, _)| {
+        let member = JoinGroupResponseMember::default().with_member_id(id.into());
+        member.with_group_instance_id(instance_id.map(StrBytes::from)).with_metadata(metadata)
+    };
+    response
+        .with_member_id(join.member_id.into())
+        .with_generation_id(generation)
+        .with_protocol_name(Some(protocol.into()))
+        .with_leader(leader.into())
+        .with_members(members.into_iter().map(describe).collect())
+}
+
+pub(in crate::kafka) async fn sync(connection: &Connection, request: SyncGroupRequest) -> SyncGroupResponse {
+    let (member_id, instance_id) = (request.member_id.as_str(), request.group_instance_id.as_deref());
+    let caller = Caller { member_id, instance_id, generation: request.generation_id };
+    let assignments =
+        request.assignments.iter().map(|it| (it.member_id.to_string(), it.assignment.clone())).collect();
+    let assignment = async {
+        let ((id, _), coordinator) =
+            (authorize(connection, &request.group_id).await?, &connection.server.coordinator);
+        coordinator
+            .wait(&id, &connection.liveness, |group| group.sync(caller, &assignments, contact(connection)))
+            .await
+    };
+    let assignment = assignment.await;
+    SyncGroupResponse::default()
+        .with_error_code(assignment.error_code())
+        .with_assignment(assignment.unwrap_or_default())
+}
+
+pub(in crate::kafka) async fn heartbeat(
+    connection: &Connection,
+    request: HeartbeatRequest,
+) -> HeartbeatResponse {
+    let (member_id, instance_id) = (request.member_id.as_str(), request.group_instance_id.as_deref());
+    let caller = Caller { member_id, instance_id, generation: request.generation_id };
+    let handled = async {
+        let ((id, _), coordinator) =
+            (authorize(connection, &request.group_id).await?, &connection.server.coordinator);
+        Ok(coordinator.update(&id, |group| group.heartbeat(caller, contact(connection))).await?.0?)
+    };
+    HeartbeatResponse::default().with_error_code(handled.await.error_code())
+}
+
+pub(in crate::kafka) async fn leave(
+    connection: &Connection,
+    request: LeaveGroupRequest,
+    version: i16,
+) -> LeaveGroupResponse {
+    let remove = async |member_id: &str, instance_id: Option<&str>| -> Result<Result<()>> {
+        let ((id, _), coordinator) =
+            (authorize(connection, &request.group_id).await?, &connection.server.coordinator);
+        let (left, _) =
+            coordinator.update(&id, |group| group.leave(member_id, instance_id, Instant::now())).await?;
+        Ok(left.map_err(KafkaError::from))
+    };
+    let mut response = LeaveGroupResponse::default();
+    if version < 3 {
+        return response.with_error_code(remove(&request.member_id, None).await.flatten().error_code());
+    }
+    for member in &request.members {
+        let left = match remove(&member.member_id, member.group_instance_id.as_deref()).await {
+            Ok(left) => left,
+            failed => return LeaveGroupResponse::default().with_error_code(failed.error_code()),
+        };
+        let result = MemberResponse::default()
+            .with_member_id(member.member_id.clone())
+            .with_error_code(left.error_code());
+        response.members.push(result.with_group_instance_id(member.group_instance_id.clone()));
+    }
+    response
+}

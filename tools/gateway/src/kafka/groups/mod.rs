@@ -1,0 +1,40 @@
+//! Consumer groups, with the classic protocol and with that of KIP-848.
+//!
+//! ```text
+//!   membership.rs, consumer_heartbeat.rs ──► coordinator.rs ──► group.rs ──► classic_group.rs, consumer_group.rs
+//!   offsets.rs, admin.rs ──► offset_store.rs
+//! ```
+//!
+//! The groups are state machines without I/O. Their coordinator stores a group's state before any member sees it, so
+//! another gateway can take over without a rebalance.
+//!
+//! Invariant: an offset is committed only if the stored state allows it at the revision of the commit.
+
+pub(super) mod admin;
+mod assignor;
+mod classic_group;
+mod consumer_group;
+pub(super) mod consumer_heartbeat;
+pub(super) mod coordinator;
+mod group;
+mod group_id;
+mod member;
+pub(super) mod membership;
+pub(super) mod offset_store;
+pub(super) mod offsets;
+
+use group_id::GroupId;
+
+use super::{
+    connection::Connection,
+    error::{KafkaError, Result},
+    user::Permissions,
+};
+
+/// Parses a group's name, and checks that the user may use the group.
+async fn authorize(connection: &Connection, name: &str) -> Result<(GroupId, Permissions)> {
+    let (id, permissions) =
+        (GroupId::new(name)?, connection.permissions().await.map_err(KafkaError::for_group)?);
+    permissions.require(&id.acl_rule()).map_err(KafkaError::for_group)?;
+    Ok((id, permissions))
+}

@@ -1,0 +1,107 @@
+//! Reads and writes the committed offsets of Kafka's groups. `group_id.rs` lists the keys.
+
+use std::collections::{BTreeMap, HashMap};
+
+use kafka_protocol::ResponseError;
+use sequor_client::{
+    ConsumerGroupState, GroupLag, KeyRange, Kv, Offset, Op, RangeQuery, RecordFilter, Transaction,
+    protocol::ProcessedRecordCounts,
+};
+
+use super::group_id::GroupId;
+use crate::kafka::error::{KafkaError, Result};
+
+/// The offset that a group has committed for a topic.
+#[derive(Debug)]
+pub(super) struct CommittedOffset {
+    lag: GroupLag,
+    pub(super) metadata: String,
+}
+
+impl CommittedOffset {
+    pub(super) fn offset(&self) -> i64 {
+        self.lag.group.position.0 as i64
+    }
+}
+
+/// Returns a group's offsets by topic.
+pub(super) async fn read(kv: &Kv, id: &GroupId) -> Result<BTreeMap<String, CommittedOffset>> {
+    let lags = async { Ok(kv.client().lags_within(id.topic_keys("position")).await?) };
+    let (lags, texts) = tokio::try_join!(lags, kv.all(RangeQuery::new(id.topic_keys("state"))))?;
+    let texts: HashMap<_, _> =
+        texts.page.items.into_iter().filter_map(|it| Some((it.key, it.value?))).collect();
+    let committed = |lag: GroupLag| {
+        let topic = lag.group.filter.topic.clone()?;
+        let metadata =
+            texts.get(&id.metadata_key(&topic)).map(|text| String::from_utf8_lossy(text).into_owned());
+        Some((topic, CommittedOffset { lag, metadata: metadata.unwrap_or_default() }))
+    };
+    Ok(lags.into_iter().filter_map(committed).collect())
+}
+
+/// Returns the writes that replace the commit `before`: none if nothing changes. A negative offset removes the commit.
+pub(super) fn commit_ops(
+    id: &GroupId,
+    topic: &str,
+    (offset, metadata): (i64, &str),
+    before: Option<&CommittedOffset>,
+    now_ms: i64,
+) -> Vec<Op> {
+    let Ok(position) = u64::try_from(offset).map(Offset) else {
+        return before.map(|_| delete_ops(id, topic).to_vec()).unwrap_or_default();
+    };
+    let mut ops = Vec::new();
+    if before.is_none_or(|before| before.offset() != offset) {
+        // The brokers compute the lag from the number of records that were passed since the offset was last reset.
+        let advanced = before.map(|before| &before.lag).filter(|lag| lag.group.position < position);
+        let processed = advanced.map(|GroupLag { group, since, .. }| {
+            let boundary = since.0.clamp(group.position.0, position.0);
+            let ProcessedRecordCounts { earlier, later } = group.processed;
+            ProcessedRecordCounts {
+                earlier: earlier + (boundary - group.position.0),
+                later: later + (position.0 - boundary),
+            }
+        });
+        let state = ConsumerGroupState {
+            name: id.name_for(topic),
+            position,
+            filter: RecordFilter::topic(topic),
+            is_reset: processed.is_none(),
+            processed: processed.unwrap_or_default(),
+            updated_ms: now_ms,
+            ..ConsumerGroupState::default()
+        };
+        ops.push(Op::put(state.key(), postcard::to_stdvec(&state).expect("the state is serializable")));
+    }
+    match metadata {
+        _ if metadata == before.map_or("", |before| &before.metadata) => {}
+        "" => ops.push(Op::delete(KeyRange::One(id.metadata_key(topic)))),
+        _ => ops.push(Op::put(id.metadata_key(topic), metadata.to_owned())),
+    }
+    ops
+}
+
+fn delete_ops(id: &GroupId, topic: &str) -> [Op; 2] {
+    [id.position_key(topic), id.metadata_key(topic)].map(|key| Op::delete(KeyRange::One(key)))
+}
+
+/// Deletes the offsets that Kafka's groups have committed for a topic.
+///
+/// # Errors
+/// Returns `PolicyViolation`, and deletes nothing, if one of sequor's own consumer groups reads the topic.
+pub(in crate::kafka) async fn delete_of_topic(kv: &Kv, topic: &str) -> Result<()> {
+    let mut ops = Vec::new();
+    for lag in kv.client().lags().await?.iter().filter(|lag| lag.group.filter.topic.as_deref() == Some(topic))
+    {
+        let Some((id, _)) = GroupId::split(&lag.group.name) else {
+            let group = lag.group.base_name();
+            let text = format!("topic {topic} was not deleted: run `sequor consumer delete {group}` first");
+            return Err(KafkaError::logged(ResponseError::PolicyViolation, text));
+        };
+        ops.extend(delete_ops(&id, topic));
+    }
+    for part in ops.chunks(128) {
+        kv.transact(part.iter().cloned().fold(Transaction::new(), Transaction::then)).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,136 @@
+//! `OffsetCommit` and `OffsetFetch`.
+
+use std::{collections::BTreeMap, time::Instant};
+
+use kafka_protocol::{
+    ResponseError,
+    messages::{
+        OffsetCommitRequest, OffsetCommitResponse, OffsetFetchRequest, OffsetFetchResponse, TopicName,
+        offset_commit_request::OffsetCommitRequestPartition,
+        offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic},
+        offset_fetch_response::{OffsetFetchResponsePartition, OffsetFetchResponseTopic},
+    },
+};
+use sequor_client::{
+    Transaction,
+    protocol::{AclRule, TopicAccess},
+};
+
+use super::{authorize, coordinator::is_unchanged, member::Caller, offset_store};
+use crate::kafka::{
+    connection::Connection,
+    error::{ErrorFields as _, KafkaError, Result, check_partition},
+    topics::existing_bounds,
+};
+
+/// Maximum length in bytes of the text that is committed with an offset. Kafka's default is the same.
+const METADATA_BYTES_MAX: usize = 4096;
+/// Maximum number of attempts to commit while the group keeps changing.
+const ATTEMPTS_MAX: usize = 4;
+
+pub(in crate::kafka) async fn commit(
+    connection: &Connection,
+    request: OffsetCommitRequest,
+) -> OffsetCommitResponse {
+    let partitions =
+        request.topics.iter().flat_map(|topic| topic.partitions.iter().map(|it| (topic.name.as_str(), it)));
+    let partitions: Vec<_> = partitions.collect();
+    let results = commit_all(connection, &request, &partitions).await.map_err(KafkaError::for_group);
+    let mut codes =
+        (0..).map(|index| results.as_ref().map_or(results.error_code(), |each| each[index].error_code()));
+    let topics = request.topics.iter().map(|topic| {
+        let partitions = topic.partitions.iter().zip(&mut codes).map(|(partition, code)| {
+            OffsetCommitResponsePartition::default()
+                .with_partition_index(partition.partition_index)
+                .with_error_code(code)
+        });
+        OffsetCommitResponseTopic::default()
+            .with_name(topic.name.clone())
+            .with_partitions(partitions.collect())
+    });
+    OffsetCommitResponse::default().with_topics(topics.collect())
+}
+
+/// Commits the allowed offsets in one transaction, and returns the result for each partition.
+async fn commit_all(
+    connection: &Connection,
+    request: &OffsetCommitRequest,
+    partitions: &[(&str, &OffsetCommitRequestPartition)],
+) -> Result<Vec<Result<()>>> {
+    let (user, coordinator) = (&connection.user, &connection.server.coordinator);
+    let (id, permissions) = authorize(connection, &request.group_id).await?;
+    let (member_id, instance_id) = (request.member_id.as_str(), request.group_instance_id.as_deref());
+    let caller = Caller { member_id, instance_id, generation: request.generation_id_or_member_epoch };
+    let (before, mut validated) = (offset_store::read(&user.kv, &id).await?, Vec::new());
+    for &(topic, partition) in partitions {
+        let metadata = partition.committed_metadata.as_deref().unwrap_or_default();
+        let validate = async {
+            permissions.require(&AclRule::Topic(TopicAccess::Read, topic.into()))?;
+            check_partition(partition.partition_index)?;
+            if metadata.len() > METADATA_BYTES_MAX {
+                return Err(ResponseError::OffsetMetadataTooLarge.into());
+            }
+            // A topic cannot be deleted while it has a committed offset.
+            if !before.contains_key(topic) {
+                existing_bounds(&user.client, topic).await.map_err(KafkaError::for_group)?;
+            }
+            let commit = (partition.committed_offset, metadata);
+            Ok(offset_store::commit_ops(&id, topic, commit, before.get(topic), user.client.wall_clock_ms()))
+        };
+        validated.push((topic, validate.await));
+    }
+    for _ in 0..ATTEMPTS_MAX {
+        let mut ops_by_topic = BTreeMap::new();
+        let (results, revision) = coordinator
+            .update(&id, |group| {
+                let check = |(topic, ops): &(&str, Result<Vec<_>>)| {
+                    let ops = ops.clone()?;
+                    group.check_commit(caller, topic, Instant::now())?;
+                    ops_by_topic.insert(topic.to_string(), ops);
+                    Ok(())
+                };
+                validated.iter().map(check).collect()
+            })
+            .await?;
+        if ops_by_topic.values().all(Vec::is_empty) {
+            return Ok(results);
+        }
+        let fenced = Transaction::new().when(is_unchanged(&id, revision));
+        let done =
+            user.kv.transact(ops_by_topic.into_values().flatten().fold(fenced, Transaction::then)).await?;
+        if done.failed_compare.is_none() {
+            return Ok(results);
+        }
+        coordinator.invalidate(&id, revision).await;
+    }
+    Err(ResponseError::CoordinatorLoadInProgress.into())
+}
+
+/// Any gateway serves this request, because it reads only the cluster.
+pub(in crate::kafka) async fn fetch(
+    connection: &Connection,
+    request: OffsetFetchRequest,
+) -> OffsetFetchResponse {
+    let committed = async {
+        let (id, _) = authorize(connection, &request.group_id).await?;
+        offset_store::read(&connection.user.kv, &id).await.map_err(KafkaError::for_group)
+    };
+    let committed = committed.await;
+    let (error_code, committed) = (committed.error_code(), committed.unwrap_or_default());
+    let wanted: Vec<_> = match request.topics {
+        Some(topics) => topics.into_iter().map(|topic| (topic.name, topic.partition_indexes)).collect(),
+        None => committed.keys().map(|topic| (TopicName(topic.clone().into()), vec![0])).collect(),
+    };
+    let topics = wanted.into_iter().map(|(name, indexes)| {
+        let partitions = indexes.into_iter().map(|index| {
+            let found = committed.get(name.as_str()).filter(|_| index == 0);
+            OffsetFetchResponsePartition::default()
+                .with_partition_index(index)
+                .with_committed_offset(found.map_or(-1, offset_store::CommittedOffset::offset))
+                .with_metadata(Some(found.map(|it| it.metadata.clone()).unwrap_or_default().into()))
+                .with_error_code(error_code)
+        });
+        OffsetFetchResponseTopic::default().with_partitions(partitions.collect()).with_name(name)
+    });
+    OffsetFetchResponse::default().with_error_code(error_code).with_topics(topics.collect())
+}

@@ -1,0 +1,82 @@
+//! Kafka's protocol: unchanged Kafka clients produce to topics and consume them. `docs/kafka.md` is the user's guide.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `connection.rs` | framing, pipelining and authentication |
+//! | `dispatch.rs` | routes a request to its handler |
+//! | `wire/` | the supported APIs, and record batches |
+//! | `produce/`, `fetch.rs`, `list_offsets.rs` | appending and reading |
+//! | `topics/` | metadata and administration |
+//! | `groups/` | consumer groups and committed offsets |
+//! | `gateways.rs` | the gateways as Kafka's brokers |
+//! | `user.rs` | principals and their permissions |
+//!
+//! A Kafka topic is a sequor topic with one partition. All state is in the cluster, so any gateway can crash.
+
+mod connection;
+mod dispatch;
+mod error;
+mod fetch;
+mod gateways;
+mod groups;
+mod list_offsets;
+mod produce;
+mod topics;
+mod user;
+mod wire;
+
+use std::{sync::Arc, time::Duration};
+
+pub(crate) use connection::serve_connection;
+pub(crate) use gateways::AdvertisedAddress;
+use gateways::Gateways;
+use groups::coordinator::Coordinator;
+use sequor_client::{Client, Config, ConnectError};
+use user::Users;
+
+use crate::server::auth::Authenticator;
+
+/// Timeout of a request to the brokers. Some clients give up after 10 s, and reconnecting costs others up to 30 s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The state that all Kafka connections of a gateway share.
+#[derive(Debug)]
+pub(crate) struct KafkaServer {
+    auth: Authenticator,
+    users: Users,
+    gateways: Arc<Gateways>,
+    coordinator: Coordinator,
+    /// Identifies the cluster's timeline. It is part of the cluster id and of each topic id.
+    timeline: u64,
+}
+
+impl KafkaServer {
+    /// Connects to the brokers, registers this gateway, and starts the background tasks.
+    pub(crate) async fn start(
+        config: &Config,
+        auth: Authenticator,
+        address: AdvertisedAddress,
+        timeline: u64,
+    ) -> Result<Arc<Self>, ConnectError> {
+        let request_timeout = config.request_timeout.min(REQUEST_TIMEOUT);
+        let client = Client::connect(&Config { request_timeout, ..config.clone() }).await?;
+        let gateways = Arc::new(Gateways::join(&client, address).await);
+        let coordinator = Coordinator::new(client.kv(), Arc::clone(&gateways));
+        let server =
+            Arc::new(Self { auth, users: Users::new(client.clone()), gateways, coordinator, timeline });
+        let shared = Arc::clone(&server);
+        tokio::spawn(async move {
+            tokio::join!(
+                shared.gateways.follow(&client),
+                shared.coordinator.run(),
+                produce::expiry::run(&client)
+            )
+        });
+        Ok(server)
+    }
+
+    /// Ends this gateway's registration, so that the others take over at once.
+    pub(crate) async fn close(&self) {
+        self.users.gateway.client.clone().close_without_flush().await;
+    }
+}

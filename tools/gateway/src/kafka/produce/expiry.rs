@@ -1,0 +1,109 @@
+//! Deletes the producers of Kafka clients that have been idle for a day, like Kafka's `producer.id.expiration.ms`.
+//!
+//! A key holds the time and the end offset of the log at the last sweep. A day later, one gateway replaces it, and
+//! deletes the producers without a batch since that offset. So a producer is deleted after one to two idle days.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use sequor_client::{
+    CallError, CasResult, Client, KvError, Offset,
+    protocol::{ProducerInfo, Rejection},
+};
+use tokio::time::sleep;
+
+use super::idempotent::{NAME_PREFIX, kafka_epoch_and_base};
+use crate::server::error_response::error_chain;
+
+/// The key with the time and the end offset of the last sweep.
+const SWEEP_KEY: &str = "streams/kafka/producer-expiry";
+/// Minimum time between two sweeps, in milliseconds.
+const SWEEP_INTERVAL_MS: i64 = 24 * 3_600_000;
+/// Interval between two checks whether a sweep is due.
+const CHECK_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Sweeps whenever it is due. Never returns.
+pub(in crate::kafka) async fn run(client: &Client) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if let Err(error) = async { sweep_if_due(client, client.time_ms().await?).await }.await {
+            tracing::warn!("cannot delete the producers of idle Kafka clients: {}", error_chain(&error));
+        }
+    }
+}
+
+async fn sweep_if_due(client: &Client, now_ms: i64) -> Result<(), KvError> {
+    let (kv, end) = (client.kv(), client.end().await?.end);
+    let stored = kv.get(SWEEP_KEY).await?;
+    let last: Option<(i64, Offset)> =
+        stored.as_ref().and_then(|it| postcard::from_bytes(it.value.as_ref()?).ok());
+    if last.is_some_and(|(time_ms, _)| now_ms - time_ms < SWEEP_INTERVAL_MS) {
+        return Ok(());
+    }
+    let value = postcard::to_stdvec(&(now_ms, end)).expect("integers are serializable");
+    let replaced = match stored {
+        Some(stored) => kv.update(SWEEP_KEY, value, stored.modified).await?,
+        None => kv.create(SWEEP_KEY, value).await?,
+    };
+    if let (CasResult::Written { .. }, Some((_, idle_before))) = (replaced, last) {
+        delete_idle(client, idle_before).await?;
+    }
+    Ok(())
+}
+
+/// Deletes the producers of Kafka clients that have no batch at or after the log offset `idle_before`.
+async fn delete_idle(client: &Client, idle_before: Offset) -> Result<(), CallError> {
+    let is_idle = |producer: &ProducerInfo| {
+        producer.name.starts_with(NAME_PREFIX)
+            && kafka_epoch_and_base(producer).is_some()
+            && producer.batches.last().is_none_or(|newest| newest.offset < idle_before)
+    };
+    let mut next = Some(NAME_PREFIX.to_owned());
+    while let Some(from) = next.filter(|from| from.starts_with(NAME_PREFIX)) {
+        let page = client.producers(from, u32::MAX).await?;
+        let deletions = page.producers.iter().filter(|it| is_idle(it)).map(async |producer| {
+            match client.delete_producer(&producer.name).await {
+                // A consumer group still needs the name.
+                Err(CallError::Rejected(Rejection::ProducerInUse { .. })) => Ok(false),
+                deleted => deleted,
+            }
+        });
+        try_join_all(deletions.collect::<Vec<_>>()).await?;
+        next = page.next;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_broker::testing::Cluster;
+    use sequor_client::{Record, protocol::batch::BatchBuilder};
+
+    use super::*;
+    use crate::kafka::{
+        produce::idempotent::append_with_current_state, wire::record_batch::ProducerSequence,
+    };
+
+    #[tokio::test]
+    async fn only_kafka_producers_that_were_idle_for_a_whole_interval_are_deleted() {
+        let cluster = Cluster::start(1).await.unwrap();
+        let client = &Client::connect(&cluster.client_config()).await.unwrap();
+        let append = async |name, sequence| {
+            let (mut batch, sequence) =
+                (BatchBuilder::new(), ProducerSequence { producer_id: 1, epoch: 0, sequence });
+            batch.push(&Record::new("x")).unwrap();
+            append_with_current_state(client, name, sequence, batch).await.unwrap();
+        };
+        let names_after_sweep = async |now_ms| {
+            sweep_if_due(client, now_ms).await.unwrap();
+            Vec::from_iter(client.producers("", 10).await.unwrap().producers.into_iter().map(|it| it.name))
+        };
+        client.producer("kafka/native").open().await.unwrap();
+        append("kafka/busy", 0).await;
+        append("kafka/idle", 0).await;
+        assert_eq!(names_after_sweep(0).await.len(), 3);
+        append("kafka/busy", 1).await;
+        assert_eq!(names_after_sweep(SWEEP_INTERVAL_MS - 1).await.len(), 3);
+        assert_eq!(names_after_sweep(SWEEP_INTERVAL_MS).await, ["kafka/busy", "kafka/native"]);
+    }
+}

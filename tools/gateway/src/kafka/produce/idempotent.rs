@@ -1,0 +1,276 @@
+//! Appends the batches of idempotent producers (KIP-98). The brokers deduplicate them, so a retry may use any gateway.
+//!
+//! Each Kafka producer id has one sequor producer per topic. Kafka's sequence numbers start at 0 in each epoch and wrap
+//! at 2^31, but sequor's continue across epochs. So the instance id of sequor's epoch holds the Kafka epoch and the
+//! *base*: the sequence number that stands for Kafka's 0. All gateways derive the same mapping from it, and therefore
+//! share that epoch. Only a newer Kafka epoch opens the producer again, which fences the older ones.
+//!
+//! Invariant: a batch is written only in an epoch whose base is the sequence number at which the epoch started.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    pin::Pin,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use futures_util::{FutureExt as _, future::maybe_done};
+use kafka_protocol::ResponseError;
+use sequor_client::{
+    CallError, Client,
+    protocol::{
+        Acks, AppendRequest, AppendResponse, Epoch, Instance, OpenProducerRequest, ProducerId, ProducerInfo,
+        Rejection, Sequence, batch::BatchBuilder, limits::NAME_BYTES_MAX,
+    },
+};
+use tokio::task::coop::unconstrained;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::PendingAppend;
+use crate::kafka::{
+    connection::Connection,
+    error::{KafkaError, Result},
+    wire::record_batch::ProducerSequence,
+};
+
+/// The prefix of the names of the producers.
+pub(super) const NAME_PREFIX: &str = "kafka/";
+/// The highest bits of an instance id that a gateway has chosen.
+const INSTANCE_TAG: u128 = 0x6b61_666b;
+/// Number of Kafka's sequence numbers.
+const SEQUENCE_PERIOD: u64 = 1 << 31;
+/// Number of a producer's newest batches whose retries get their original offsets. Kafka keeps as many.
+const RETRIED_BATCHES_MAX: usize = 5;
+/// Maximum number of times that one batch reads its producer's state.
+const ATTEMPTS_MAX: usize = 8;
+/// Maximum number of producers whose state a connection caches.
+const CACHED_MAX: usize = 10_000;
+
+/// Returns the name of the producer: `kafka/USER/ID/TOPIC`. A name that would be too long ends with a hash.
+fn producer_name(user: Option<&str>, producer_id: i64, topic: &str) -> String {
+    let name = format!("{NAME_PREFIX}{}/{producer_id}/{topic}", user.unwrap_or("local"));
+    if name.len() <= NAME_BYTES_MAX {
+        return name;
+    }
+    format!("{}{:016x}", &name[..name.floor_char_boundary(NAME_BYTES_MAX - 16)], xxh3_64(name.as_bytes()))
+}
+
+fn instance(kafka_epoch: i16, base: Sequence) -> Instance {
+    Instance((INSTANCE_TAG << 80 | u128::from(kafka_epoch as u16) << 64 | u128::from(base.0)).to_le_bytes())
+}
+
+/// Returns the Kafka epoch and the base of a producer, or `None` if no gateway opened it.
+pub(super) fn kafka_epoch_and_base(producer: &ProducerInfo) -> Option<(i16, Sequence)> {
+    let bits = u128::from_le_bytes(producer.instance.0);
+    (bits >> 80 == INSTANCE_TAG).then_some(((bits >> 64) as i16, Sequence(bits as u64)))
+}
+
+/// What a gateway needs to know to append for a producer. It may be outdated: the brokers then reject the batch.
+#[derive(Clone, Debug)]
+struct ProducerState {
+    id: ProducerId,
+    epoch: Epoch,
+    kafka_epoch: i16,
+    base: Sequence,
+    /// The first sequence numbers of the newest written batches, oldest first.
+    written: VecDeque<Sequence>,
+}
+
+impl ProducerState {
+    /// Returns the sequence number that Kafka's stands for: of those that it can, the closest to the newest batch.
+    fn sequence(&self, kafka_sequence: i32) -> Sequence {
+        let lowest = self.base.plus(kafka_sequence as u64);
+        let newest = self.written.back().unwrap_or(&self.base);
+        let wraps = (newest.0 + SEQUENCE_PERIOD / 2).saturating_sub(lowest.0) / SEQUENCE_PERIOD;
+        lowest.plus(wraps * SEQUENCE_PERIOD)
+    }
+
+    fn request(&self, first: Sequence, batch: BatchBuilder) -> AppendRequest {
+        let first_unacked = *self.written.iter().rev().nth(RETRIED_BATCHES_MAX - 1).unwrap_or(&self.base);
+        AppendRequest { acks: Acks::Quorum, first_unacked, batch: batch.seal(self.id, self.epoch, first) }
+    }
+
+    fn record_write(&mut self, first: Sequence) {
+        if self.written.back().is_none_or(|newest| *newest < first) {
+            self.written.push_back(first);
+            self.written.drain(..self.written.len().saturating_sub(RETRIED_BATCHES_MAX));
+        }
+    }
+}
+
+/// The states of the producers that use one connection, by name.
+#[derive(Debug, Default)]
+pub(in crate::kafka) struct ProducerCache(Mutex<HashMap<String, ProducerState>>);
+
+impl ProducerCache {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, ProducerState>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn insert(&self, name: String, state: ProducerState) {
+        let mut states = self.lock();
+        if states.len() == CACHED_MAX {
+            states.clear();
+        }
+        states.insert(name, state);
+    }
+}
+
+/// Sends a batch to the brokers, without waiting for the earlier batches of the connection if its producer is cached.
+/// The returned future must be awaited after those of the earlier batches.
+pub(super) async fn submit<'a>(
+    connection: &'a Connection,
+    topic: &str,
+    sequence: ProducerSequence,
+    batch: BatchBuilder,
+) -> Result<PendingAppend<'a>> {
+    let (client, cache) = (&connection.user.client, &connection.producers);
+    let name = producer_name(connection.user.name.as_deref(), sequence.producer_id, topic);
+    let cached = cache.lock().get(&name).filter(|state| state.kafka_epoch == sequence.epoch).cloned();
+    let state = match cached {
+        Some(state) => state,
+        None => {
+            connection.wait_for_earlier_requests().await;
+            let state = load(client, &name, sequence).await?;
+            cache.insert(name.clone(), state.clone());
+            state
+        }
+    };
+    let first = state.sequence(sequence.sequence);
+    let mut attempt = Box::pin(maybe_done(client.call(state.request(first, batch.clone()))));
+    // The first poll queues the request in the client, so batches reach the leader in the order of their arrival.
+    unconstrained(&mut attempt).now_or_never();
+    Ok(Box::pin(async move {
+        attempt.as_mut().await;
+        let result = Pin::as_mut(&mut attempt).take_output().expect("the attempt has completed");
+        if result.is_err() {
+            // New batches now wait until the pipeline is empty. Otherwise they would keep overtaking the retries.
+            cache.lock().remove(&name);
+        } else if let Some(state) = cache.lock().get_mut(&name).filter(|it| it.id == state.id) {
+            state.record_write(first);
+        }
+        match result {
+            Err(CallError::Rejected(rejection)) if is_outdated(&rejection) || is_out_of_order(&rejection) => {
+                append_with_current_state(client, &name, sequence, batch).await
+            }
+            result => Ok(result?),
+        }
+    }))
+}
+
+fn is_outdated(rejection: &Rejection) -> bool {
+    matches!(rejection, Rejection::Fenced { .. } | Rejection::SessionExpired | Rejection::UnknownProducer)
+}
+
+fn is_out_of_order(rejection: &Rejection) -> bool {
+    matches!(
+        rejection,
+        Rejection::SequenceGap { .. }
+            | Rejection::PartlyCommitted { .. }
+            | Rejection::SequenceReused { .. }
+            | Rejection::AlreadyCommitted { .. }
+    )
+}
+
+pub(super) async fn append_with_current_state(
+    client: &Client,
+    name: &str,
+    sequence: ProducerSequence,
+    batch: BatchBuilder,
+) -> Result<AppendResponse> {
+    for _ in 0..ATTEMPTS_MAX {
+        let state = load(client, name, sequence).await?;
+        let rejection =
+            match client.call(state.request(state.sequence(sequence.sequence), batch.clone())).await {
+                Err(CallError::Rejected(rejection)) => rejection,
+                result => return Ok(result?),
+            };
+        let code = match rejection {
+            // Clients treat this code as a success without an offset. After any other, they would send the batch anew.
+            Rejection::AlreadyCommitted { .. } => ResponseError::DuplicateSequenceNumber,
+            _ if is_out_of_order(&rejection) => ResponseError::OutOfOrderSequenceNumber,
+            _ if is_outdated(&rejection) => continue,
+            _ => return Err(rejection.into()),
+        };
+        return Err(KafkaError::new(code, rejection.to_string()));
+    }
+    Err(contended())
+}
+
+fn contended() -> KafkaError {
+    KafkaError::unavailable("other requests keep changing this producer")
+}
+
+/// Reads a producer's state, and opens the producer if this is the first batch of a Kafka epoch.
+///
+/// # Errors
+/// Returns `InvalidProducerEpoch` for an old epoch, and `UnknownProducerId` if the batch is not the first of an unknown
+/// producer or epoch. Kafka accepts such a batch from an unknown producer, and thereby loses the earlier ones.
+async fn load(client: &Client, name: &str, sequence: ProducerSequence) -> Result<ProducerState> {
+    let mut current = client.lookup(name).await?;
+    for _ in 0..ATTEMPTS_MAX {
+        match current.as_ref().and_then(|producer| Some((producer, kafka_epoch_and_base(producer)?))) {
+            Some((_, (epoch, _))) if epoch > sequence.epoch => {
+                return Err(ResponseError::InvalidProducerEpoch.into());
+            }
+            Some((producer, (kafka_epoch, base))) if kafka_epoch == sequence.epoch => {
+                let of_epoch = producer.batches.iter().filter(|batch| batch.epoch == producer.epoch);
+                let written: VecDeque<_> = of_epoch.map(|batch| batch.first).collect();
+                // Otherwise the previous epoch wrote a batch just before it was fenced, so the base is too low.
+                if producer.next == base || !written.is_empty() {
+                    return Ok(ProducerState {
+                        id: producer.id,
+                        epoch: producer.epoch,
+                        kafka_epoch,
+                        base,
+                        written,
+                    });
+                }
+            }
+            Some(_) if sequence.sequence != 0 => return Err(ResponseError::OutOfOrderSequenceNumber.into()),
+            None if sequence.sequence != 0 => return Err(ResponseError::UnknownProducerId.into()),
+            _ => {}
+        }
+        let (expected_epoch, base) = current.map_or((Epoch(0), Sequence(0)), |it| (it.epoch, it.next));
+        let open = OpenProducerRequest {
+            name: name.into(),
+            instance: instance(sequence.epoch, base),
+            expected_epoch,
+        };
+        current = match client.call(open).await {
+            Err(CallError::Rejected(Rejection::Fenced { .. })) => client.lookup(name).await?,
+            opened => Some(opened?),
+        };
+    }
+    Err(contended())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sequence_numbers_continue_when_kafkas_wrap() {
+        let sequence = |newest: u64, kafka_sequence| {
+            let (id, epoch, written) = (ProducerId(1), Epoch(1), [Sequence(100 + newest)].into());
+            ProducerState { id, epoch, kafka_epoch: 0, base: Sequence(100), written }
+                .sequence(kafka_sequence)
+                .0
+                - 100
+        };
+        assert_eq!(sequence(5, 0), 0);
+        assert_eq!(sequence(5, i32::MAX), SEQUENCE_PERIOD - 1, "a gap, and not a number before the base");
+        assert_eq!(sequence(SEQUENCE_PERIOD - 2, 3), SEQUENCE_PERIOD + 3);
+        assert_eq!(
+            sequence(SEQUENCE_PERIOD + 3, i32::MAX),
+            SEQUENCE_PERIOD - 1,
+            "a retry from before the wrap"
+        );
+        assert_eq!(sequence(7 * SEQUENCE_PERIOD + 3, 9), 7 * SEQUENCE_PERIOD + 9);
+    }
+
+    #[test]
+    fn long_topics_get_distinct_names_within_the_limit() {
+        let [a, b] = ["a", "b"].map(|end| producer_name(Some("shop"), 7, &("x".repeat(248) + end)));
+        assert!(a != b && a.len() == NAME_BYTES_MAX && a.starts_with("kafka/shop/7/xxx"));
+    }
+}

@@ -1,0 +1,106 @@
+//! `Produce` and `InitProducerId`. A Kafka batch becomes one of sequor's batches, so it is atomic and its offsets are
+//! contiguous. Every acknowledgement means that a quorum has synced the batch, also with `acks=1`.
+
+pub(super) mod expiry;
+pub(super) mod idempotent;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all, ready};
+use kafka_protocol::{
+    ResponseError,
+    messages::{
+        InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse, ProducerId,
+        produce_request::PartitionProduceData,
+        produce_response::{PartitionProduceResponse, TopicProduceResponse},
+    },
+};
+use sequor_client::protocol::{AppendResponse, check_topic_name};
+
+use super::{
+    connection::{Connection, PendingResponse},
+    error::{ErrorFields as _, KafkaError, Result, check_partition},
+    wire::{record_batch, request::RequestHeader},
+};
+
+/// An append that may have been submitted, and that completes when it is awaited.
+type PendingAppend<'a> = BoxFuture<'a, Result<AppendResponse>>;
+
+/// Assigns a producer id. It is random, so nothing is stored until the producer's first batch.
+pub(super) fn init_producer_id(request: &InitProducerIdRequest) -> InitProducerIdResponse {
+    let response = InitProducerIdResponse::default();
+    match request.transactional_id {
+        Some(_) => response.with_error_code(KafkaError::no_transactions().code.code()),
+        // JavaScript's numbers have 53 bits.
+        None => response.with_producer_id(ProducerId(rand::random_range(0..1 << 53))),
+    }
+}
+
+/// Submits the batches of idempotent producers. The returned future appends the others, and computes the response.
+pub(super) async fn submit(
+    connection: &Connection,
+    header: RequestHeader,
+    request: ProduceRequest,
+) -> PendingResponse<'_> {
+    let (acks, mut topics) = (request.acks, Vec::new());
+    for topic in request.topic_data {
+        let mut partitions = Vec::new();
+        for partition in topic.partition_data {
+            let index = partition.index;
+            let append = submit_batch(connection, &topic.name, partition, acks).await;
+            partitions.push((index, append.unwrap_or_else(|error| Box::pin(ready(Err(error))))));
+            // Decompression takes CPU time, and a request can have thousands of batches.
+            tokio::task::consume_budget().await;
+        }
+        topics.push((topic.name, partitions));
+    }
+    Box::pin(async move {
+        let topics = topics.into_iter().map(|(name, partitions)| async move {
+            let partitions = partitions.into_iter().map(|(index, append)| async move {
+                let result = append.await;
+                if let (0, Err(error)) = (acks, &result) {
+                    tracing::warn!("lost a batch that a Kafka client sent with acks=0: {}", error.message);
+                }
+                let offset = result.as_ref().ok().and_then(|written| written.topic_offset);
+                PartitionProduceResponse::default()
+                    .with_index(index)
+                    .with_base_offset(offset.map_or(-1, |offset| offset.0 as i64))
+                    .with_error_code(result.error_code())
+                    .with_error_message(result.error_message())
+            });
+            TopicProduceResponse::default()
+                .with_name(name)
+                .with_partition_responses(join_all(partitions).await)
+        });
+        let response = ProduceResponse::default().with_responses(join_all(topics).await);
+        if acks == 0 { Ok(Bytes::new()) } else { header.respond(&response) }
+    })
+}
+
+async fn submit_batch<'a>(
+    connection: &'a Connection,
+    topic: &str,
+    partition: PartitionProduceData,
+    acks: i16,
+) -> Result<PendingAppend<'a>> {
+    if !(-1..=1).contains(&acks) {
+        return Err(ResponseError::InvalidRequiredAcks.into());
+    }
+    check_topic_name(topic)?;
+    check_partition(partition.index)?;
+    let (user, records) = (&connection.user, partition.records.unwrap_or_default());
+    let received_bytes = records.len();
+    let (batch, producer) = record_batch::decode(records, topic.into(), user.client.wall_clock_ms())?;
+    // The request holds permits for its own size. Waiting for more could deadlock with other requests.
+    let decompressed_kib = batch.bytes().saturating_sub(received_bytes) >> 10;
+    let memory = user.memory.try_acquire_many(decompressed_kib as u32);
+    let memory =
+        memory.map_err(|_| KafkaError::unavailable("too many batches of this user are in flight"))?;
+    let append: PendingAppend<'a> = match producer {
+        Some(sequence) => idempotent::submit(connection, topic, sequence, batch).await?,
+        None => Box::pin(async move { Ok(user.sessions.append(&user.client, batch, &[]).await?) }),
+    };
+    Ok(Box::pin(async move {
+        let _memory = memory;
+        append.await
+    }))
+}

@@ -1,0 +1,247 @@
+//! `CreateTopics`, `DeleteTopics`, `DeleteRecords`, `DescribeConfigs` and `IncrementalAlterConfigs`.
+
+use kafka_protocol::{
+    ResponseError,
+    messages::{
+        CreateTopicsRequest, CreateTopicsResponse, DeleteRecordsRequest, DeleteRecordsResponse,
+        DeleteTopicsRequest, DeleteTopicsResponse, DescribeConfigsRequest, DescribeConfigsResponse,
+        IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
+        create_topics_request::CreatableTopic,
+        create_topics_response::CreatableTopicResult,
+        delete_records_request::DeleteRecordsPartition,
+        delete_records_response::{DeleteRecordsPartitionResult, DeleteRecordsTopicResult},
+        delete_topics_response::DeletableTopicResult,
+        describe_configs_request::DescribeConfigsResource,
+        describe_configs_response::{DescribeConfigsResourceResult, DescribeConfigsResult},
+        incremental_alter_configs_request::AlterConfigsResource,
+        incremental_alter_configs_response::AlterConfigsResourceResponse,
+    },
+};
+use sequor_client::{
+    CallError, Offset,
+    protocol::{AclRule, ChangeTopicRequest, Rejection, TopicAccess, TopicChange},
+};
+
+use super::{config::TopicConfig, existing_topic};
+use crate::kafka::{
+    connection::Connection,
+    error::{ErrorFields as _, KafkaError, Result, check_partition},
+    groups::offset_store,
+};
+
+/// The resource type of a topic's configuration.
+const TOPIC_RESOURCE: i8 = 2;
+/// The source of a setting that was set for the topic, and that of a default.
+const TOPIC_SOURCE: i8 = 1;
+const DEFAULT_SOURCE: i8 = 5;
+/// The operations that set a value and that reset it.
+const SET: i8 = 0;
+const RESET: i8 = 1;
+/// Maximum number of attempts to delete a topic while consumers keep committing offsets for it.
+const DELETE_ATTEMPTS_MAX: usize = 4;
+
+async fn require_manage(connection: &Connection, topic: &str) -> Result<()> {
+    connection.permissions().await?.require(&AclRule::Topic(TopicAccess::Manage, topic.into()))
+}
+
+pub(in crate::kafka) async fn create_topics(
+    connection: &Connection,
+    request: CreateTopicsRequest,
+) -> CreateTopicsResponse {
+    let mut results = Vec::new();
+    for topic in request.topics {
+        let created = create_topic(connection, &topic, request.validate_only).await;
+        let result = CreatableTopicResult::default().with_name(topic.name);
+        results
+            .push(result.with_error_code(created.error_code()).with_error_message(created.error_message()));
+    }
+    CreateTopicsResponse::default().with_topics(results)
+}
+
+async fn create_topic(connection: &Connection, topic: &CreatableTopic, validate_only: bool) -> Result<()> {
+    let (client, name) = (&connection.user.client, topic.name.as_str());
+    require_manage(connection, name).await?;
+    if client.topic(name).await?.is_some() {
+        return Err(KafkaError::new(
+            ResponseError::TopicAlreadyExists,
+            format!("topic {name} already exists"),
+        ));
+    }
+    if topic.num_partitions == 0 || topic.num_partitions < -1 {
+        return Err(ResponseError::InvalidPartitions.into());
+    }
+    let mut config = TopicConfig::default();
+    for setting in &topic.configs {
+        if !config.set(&setting.name, setting.value.as_deref())? {
+            tracing::info!("topic {name} ignores the setting {}", setting.name.escape_debug());
+        }
+    }
+    if validate_only {
+        return Ok(());
+    }
+    let created = client.create_topic(name, config.retention()).await?;
+    let partitions = topic.num_partitions.max(topic.assignments.len() as i32);
+    if partitions > 1 {
+        tracing::warn!(
+            "created topic {name} with one partition, although a Kafka client asked for {partitions}"
+        );
+    }
+    config.store_policy(&connection.server.users.gateway.kv, &created, &TopicConfig::default()).await
+}
+
+pub(in crate::kafka) async fn delete_topics(
+    connection: &Connection,
+    request: DeleteTopicsRequest,
+) -> DeleteTopicsResponse {
+    let mut results = Vec::new();
+    for name in request.topic_names {
+        let deleted = delete_topic(connection, &name).await;
+        results.push(
+            DeletableTopicResult::default().with_name(Some(name)).with_error_code(deleted.error_code()),
+        );
+    }
+    DeleteTopicsResponse::default().with_responses(results)
+}
+
+/// Deletes a topic and, as Kafka does, the offsets that Kafka's groups have committed for it.
+async fn delete_topic(connection: &Connection, name: &str) -> Result<()> {
+    let gateway = &connection.server.users.gateway;
+    require_manage(connection, name).await?;
+    for _ in 0..DELETE_ATTEMPTS_MAX {
+        match connection.user.client.delete_topic(name).await {
+            Ok(true) => return TopicConfig::delete(&gateway.kv, name).await,
+            Ok(false) => return Err(ResponseError::UnknownTopicOrPartition.into()),
+            Err(CallError::Rejected(Rejection::TopicInUse { .. })) => {
+                offset_store::delete_of_topic(&gateway.kv, name).await?;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Err(ResponseError::RequestTimedOut.into())
+}
+
+pub(in crate::kafka) async fn delete_records(
+    connection: &Connection,
+    request: DeleteRecordsRequest,
+) -> DeleteRecordsResponse {
+    let mut results = Vec::new();
+    for topic in request.topics {
+        let mut partitions = Vec::new();
+        for partition in &topic.partitions {
+            let first = trim(connection, &topic.name, partition).await;
+            partitions.push(
+                DeleteRecordsPartitionResult::default()
+                    .with_partition_index(partition.partition_index)
+                    .with_error_code(first.error_code())
+                    .with_low_watermark(first.map_or(-1, |first| first.0 as i64)),
+            );
+        }
+        results.push(DeleteRecordsTopicResult::default().with_name(topic.name).with_partitions(partitions));
+    }
+    DeleteRecordsResponse::default().with_topics(results)
+}
+
+/// Trims a topic without regard to its consumer groups, as Kafka does. Returns the topic's first offset.
+async fn trim(connection: &Connection, name: &str, partition: &DeleteRecordsPartition) -> Result<Offset> {
+    check_partition(partition.partition_index)?;
+    let topic = existing_topic(&connection.user.client, name).await?;
+    let before = match partition.offset {
+        -1 => topic.end,
+        offset if (0..=topic.end.0 as i64).contains(&offset) => Offset(offset as u64),
+        _ => return Err(ResponseError::OffsetOutOfRange.into()),
+    };
+    let request = ChangeTopicRequest { name: topic.name, change: TopicChange::Trim(topic.id, before) };
+    Ok(connection.user.client.call(request).await?.ok_or(ResponseError::UnknownTopicOrPartition)?.first)
+}
+
+pub(in crate::kafka) async fn describe_configs(
+    connection: &Connection,
+    request: DescribeConfigsRequest,
+) -> DescribeConfigsResponse {
+    let mut results = Vec::new();
+    for resource in request.resources {
+        let settings = describe_config(connection, &resource).await;
+        results.push(
+            DescribeConfigsResult::default()
+                .with_resource_type(resource.resource_type)
+                .with_resource_name(resource.resource_name)
+                .with_error_code(settings.error_code())
+                .with_error_message(settings.error_message())
+                .with_configs(settings.unwrap_or_default()),
+        );
+    }
+    DescribeConfigsResponse::default().with_results(results)
+}
+
+/// Returns the settings of a topic. Other resources, such as brokers, have none.
+async fn describe_config(
+    connection: &Connection,
+    resource: &DescribeConfigsResource,
+) -> Result<Vec<DescribeConfigsResourceResult>> {
+    if resource.resource_type != TOPIC_RESOURCE {
+        return Ok(Vec::new());
+    }
+    connection.permissions().await?.require_describe(&resource.resource_name)?;
+    let topic = existing_topic(&connection.user.client, &resource.resource_name).await?;
+    let config = TopicConfig::load(&connection.server.users.gateway.kv, &topic).await?;
+    let wanted = resource.configuration_keys.as_deref().unwrap_or_default();
+    let entries = config
+        .entries()
+        .into_iter()
+        .filter(|(name, ..)| wanted.is_empty() || wanted.contains(&(*name).into()));
+    let describe = |(name, value, is_set): (&'static str, String, bool)| {
+        DescribeConfigsResourceResult::default()
+            .with_name(name.into())
+            .with_value(Some(value.into()))
+            .with_config_source(if is_set { TOPIC_SOURCE } else { DEFAULT_SOURCE })
+    };
+    Ok(entries.map(describe).collect())
+}
+
+pub(in crate::kafka) async fn alter_configs(
+    connection: &Connection,
+    request: IncrementalAlterConfigsRequest,
+) -> IncrementalAlterConfigsResponse {
+    let mut results = Vec::new();
+    for resource in request.resources {
+        let altered = alter_config(connection, &resource, request.validate_only).await;
+        results.push(
+            AlterConfigsResourceResponse::default()
+                .with_resource_type(resource.resource_type)
+                .with_resource_name(resource.resource_name)
+                .with_error_code(altered.error_code())
+                .with_error_message(altered.error_message()),
+        );
+    }
+    IncrementalAlterConfigsResponse::default().with_responses(results)
+}
+
+async fn alter_config(
+    connection: &Connection,
+    resource: &AlterConfigsResource,
+    validate_only: bool,
+) -> Result<()> {
+    let (client, kv, name) =
+        (&connection.user.client, &connection.server.users.gateway.kv, &resource.resource_name);
+    let unsupported = || {
+        let text =
+            "sequor can only set or delete `retention.ms`, `retention.bytes` and `cleanup.policy` of a topic";
+        KafkaError::new(ResponseError::InvalidConfig, text)
+    };
+    if resource.resource_type != TOPIC_RESOURCE {
+        return Err(unsupported());
+    }
+    require_manage(connection, name).await?;
+    let before = TopicConfig::load(kv, &existing_topic(client, name).await?).await?;
+    let mut config = before.clone();
+    for change in &resource.configs {
+        let value = change.value.as_deref().filter(|_| change.config_operation == SET);
+        if ![SET, RESET].contains(&change.config_operation) || !config.set(&change.name, value)? {
+            return Err(unsupported());
+        }
+    }
+    if validate_only {
+        return Ok(());
+    }
+    config.store_policy(kv, &client.set_topic_retention(name, config.retention()).await?, &before).await
+}

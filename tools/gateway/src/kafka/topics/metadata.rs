@@ -1,0 +1,134 @@
+//! `Metadata`: the gateways and the topics.
+
+use futures_util::future::join_all;
+use kafka_protocol::{
+    ResponseError,
+    messages::{
+        MetadataRequest, MetadataResponse, TopicName,
+        metadata_request::MetadataRequestTopic,
+        metadata_response::{MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic},
+    },
+};
+use sequor_client::{TopicRetention, protocol::TopicAccess};
+use uuid::Uuid;
+
+use super::topic_uuid;
+use crate::kafka::{
+    connection::Connection,
+    error::{KafkaError, Result},
+    gateways::{AdvertisedAddress, responsible_for},
+    user::Permissions,
+    wire::request::ProtocolError,
+};
+
+/// A topic's name and id, with the error of its lookup.
+type TopicLookup = (Option<TopicName>, Uuid, Option<ResponseError>);
+
+/// # Errors
+/// Fails if the brokers cannot list all topics, because an empty list would tell the client that they were deleted.
+pub(in crate::kafka) async fn metadata(
+    connection: &Connection,
+    request: MetadataRequest,
+    version: i16,
+) -> Result<MetadataResponse, ProtocolError> {
+    let server = &connection.server;
+    let topics = match request.topics.filter(|topics| version > 0 || !topics.is_empty()) {
+        Some(topics) => requested_topics(connection, topics, request.allow_auto_topic_creation).await,
+        None => all_topics(connection).await.map_err(|error| ProtocolError::Failed(error.message))?,
+    };
+    let live = server.gateways.subscribe().borrow().clone();
+    let describe_topic = |(name, id, error): TopicLookup| {
+        let leader = name.as_ref().filter(|_| error.is_none()).map(|name| responsible_for(name, &live).id());
+        let partition = leader.map(|leader| {
+            let partition = MetadataResponsePartition::default().with_leader_id(leader);
+            partition.with_replica_nodes(vec![leader]).with_isr_nodes(vec![leader])
+        });
+        MetadataResponseTopic::default()
+            .with_name(name)
+            .with_topic_id(id)
+            .with_error_code(error.map_or(0, |error| error.code()))
+            .with_partitions(partition.into_iter().collect())
+    };
+    let describe_broker = |address: &AdvertisedAddress| {
+        let broker = MetadataResponseBroker::default().with_node_id(address.id());
+        broker.with_host(address.host.clone().into()).with_port(address.port.into())
+    };
+    Ok(MetadataResponse::default()
+        .with_cluster_id(Some(format!("sequor-{:x}", server.timeline).into()))
+        .with_controller_id(server.gateways.own.id())
+        .with_brokers(live.iter().map(describe_broker).collect())
+        .with_topics(topics.into_iter().map(describe_topic).collect()))
+}
+
+/// Returns the topics that the user may describe.
+async fn all_topics(connection: &Connection) -> Result<Vec<TopicLookup>> {
+    let (server, permissions) = (&connection.server, connection.permissions().await?);
+    let topics = server.users.gateway.client.topics("").await?.into_iter();
+    let visible = topics.filter(|topic| permissions.can_describe(&topic.name));
+    Ok(visible
+        .map(|it| (Some(TopicName(it.name.into())), topic_uuid(server.timeline, it.id), None))
+        .collect())
+}
+
+async fn requested_topics(
+    connection: &Connection,
+    topics: Vec<MetadataRequestTopic>,
+    may_create: bool,
+) -> Vec<TopicLookup> {
+    let permissions = &connection.permissions().await;
+    // The brokers have no lookup by id. Only a consumer that was just assigned a topic needs one.
+    let has_ids = topics.iter().any(|topic| !topic.topic_id.is_nil());
+    let all = &if has_ids { all_topics(connection).await } else { Ok(Vec::new()) };
+    let lookups = topics.into_iter().map(|MetadataRequestTopic { name, topic_id, .. }| async move {
+        let found = async {
+            if let Some(name) = name.as_ref().filter(|_| topic_id.is_nil()) {
+                let permissions = permissions.as_ref().map_err(Clone::clone)?;
+                return Ok((
+                    Some(name.clone()),
+                    look_up(connection, permissions, name, may_create).await?,
+                    None,
+                ));
+            }
+            let found = all.as_ref().map_err(Clone::clone)?.iter().find(|(_, id, _)| *id == topic_id);
+            found.cloned().ok_or(KafkaError::from(ResponseError::UnknownTopicId))
+        };
+        let error = match found.await {
+            Ok(found) => return found,
+            Err(error) if error.code.is_retriable() && !is_unknown(error.code) => {
+                ResponseError::LeaderNotAvailable
+            }
+            Err(error) => error.code,
+        };
+        (name.or_else(|| topic_id.is_nil().then(TopicName::default)), topic_id, Some(error))
+    });
+    join_all(lookups).await
+}
+
+fn is_unknown(code: ResponseError) -> bool {
+    matches!(code, ResponseError::UnknownTopicOrPartition | ResponseError::UnknownTopicId)
+}
+
+/// Returns the id of a topic, after creating the topic if the client asks for that and may do so.
+async fn look_up(
+    connection: &Connection,
+    permissions: &Permissions,
+    name: &str,
+    may_create: bool,
+) -> Result<Uuid> {
+    let client = &connection.user.client;
+    permissions.require_describe(name)?;
+    let topic = match client.topic(name).await? {
+        Some(topic) => topic,
+        None if may_create && permissions.allows_topic(TopicAccess::Manage, name) => {
+            match client.create_topic(name, TopicRetention::Log).await {
+                Ok(created) => created,
+                // Another client may have just created it with another retention.
+                Err(error) => client.topic(name).await?.ok_or(error)?,
+            }
+        }
+        // The user's first append will create the topic.
+        None if may_create && permissions.allows_topic(TopicAccess::Append, name) => return Ok(Uuid::nil()),
+        None => return Err(ResponseError::UnknownTopicOrPartition.into()),
+    };
+    Ok(topic_uuid(connection.server.timeline, topic.id))
+}

@@ -1,0 +1,31 @@
+//! Metadata and the administration of topics.
+
+pub(super) mod admin;
+mod config;
+pub(super) mod metadata;
+
+use sequor_client::{
+    Client, TopicInfo,
+    protocol::{LogBounds, TopicError, TopicId},
+};
+use uuid::Uuid;
+
+use super::error::Result;
+
+/// Returns Kafka's id of a topic (KIP-516). It changes if the topic is created again, or if the cluster is restored.
+pub(super) fn topic_uuid(timeline: u64, id: TopicId) -> Uuid {
+    // The highest bit keeps the id apart from those that Kafka reserves.
+    Uuid::from_u64_pair(timeline | 1 << 63, id.0)
+}
+
+/// Returns the offset range of a topic, or `UnknownTopicOrPartition`.
+pub(super) async fn existing_bounds(client: &Client, topic: &str) -> Result<LogBounds> {
+    let bounds = client.bounds(Some(topic)).await?;
+    bounds.topic_id.ok_or_else(|| TopicError::NotFound.for_topic(topic))?;
+    Ok(bounds)
+}
+
+/// Returns the state of a topic, or `UnknownTopicOrPartition`.
+pub(super) async fn existing_topic(client: &Client, topic: &str) -> Result<TopicInfo> {
+    Ok(client.topic(topic).await?.ok_or_else(|| TopicError::NotFound.for_topic(topic))?)
+}

@@ -1,0 +1,103 @@
+//! Decompresses the records of a batch, up to a size limit.
+
+use std::io::Read;
+
+use bytes::{Buf as _, Bytes};
+use kafka_protocol::ResponseError;
+
+use crate::kafka::error::{KafkaError, Result};
+
+/// The start of a snappy stream in the framing of the Java library. Two version numbers of four bytes follow.
+const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
+/// Maximum window of a zstd frame in bytes. It covers the compression levels up to 19.
+const ZSTD_WINDOW_BYTES_MAX: u64 = 32 << 20;
+
+/// Decompresses `data` with the codec from the attributes of a batch.
+///
+/// # Errors
+/// Returns `MessageTooLarge` if the result exceeds `limit` bytes, `UnsupportedCompressionType` for an unknown codec,
+/// and `InvalidRecord` if the data is not valid for the codec.
+pub(super) fn decompress(codec: i16, data: Bytes, limit: usize) -> Result<Bytes> {
+    let read = |decoder: &mut dyn Read| {
+        let mut records = Vec::new();
+        decoder.take(limit as u64 + 1).read_to_end(&mut records).ok().map(|_| records)
+    };
+    let records = match codec {
+        0 => return Ok(data),
+        1 => read(&mut flate2::bufread::MultiGzDecoder::new(&data[..])),
+        2 => snappy(&data, limit),
+        3 => read(&mut lz4_flex::frame::FrameDecoder::new(&data[..])),
+        4 => zstd(&data, limit),
+        _ => {
+            let text = format!("compression codec {codec} is unknown");
+            return Err(KafkaError::new(ResponseError::UnsupportedCompressionType, text));
+        }
+    };
+    match records {
+        Some(records) if records.len() <= limit => Ok(records.into()),
+        Some(_) => Err(super::record_batch::too_large()),
+        None => Err(KafkaError::new(ResponseError::InvalidRecord, "the records cannot be decompressed")),
+    }
+}
+
+/// Decompresses one block, or the blocks of a stream. Returns more than `limit` bytes if the result is too large.
+fn snappy(data: &[u8], limit: usize) -> Option<Vec<u8>> {
+    let framed = data.strip_prefix(XERIAL_MAGIC);
+    let mut rest = framed.map_or(Some(data), |versioned| versioned.get(8..))?;
+    let mut records = Vec::new();
+    while !rest.is_empty() && records.len() <= limit {
+        let length = if framed.is_some() { rest.try_get_u32().ok()? as usize } else { rest.len() };
+        let (block, start) = (rest.split_off(..length)?, records.len());
+        records.resize(start.saturating_add(snap::raw::decompress_len(block).ok()?).min(limit + 1), 0);
+        if records.len() <= limit {
+            snap::raw::Decoder::new().decompress(block, &mut records[start..]).ok()?;
+        }
+    }
+    Some(records)
+}
+
+/// Decompresses all frames. Returns more than `limit` bytes if the result is too large.
+fn zstd(mut rest: &[u8], limit: usize) -> Option<Vec<u8>> {
+    let mut records = Vec::new();
+    while !rest.is_empty() && records.len() <= limit {
+        let frame =
+            ruzstd::decoding::StreamingDecoder::new_with_max_window_size(&mut rest, ZSTD_WINDOW_BYTES_MAX);
+        frame.ok()?.take((limit + 1 - records.len()) as u64).read_to_end(&mut records).ok()?;
+    }
+    Some(records)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    /// Returns `data` in each codec, and in both framings of snappy.
+    fn compressed(data: &[u8]) -> [(i16, Vec<u8>); 5] {
+        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        gzip.write_all(data).unwrap();
+        let block = |data| snap::raw::Encoder::new().compress_vec(data).unwrap();
+        let mut xerial = [XERIAL_MAGIC, &[0, 0, 0, 1, 0, 0, 0, 1]].concat();
+        for block in data.chunks(300).map(block) {
+            xerial.extend([&(block.len() as u32).to_be_bytes()[..], &block].concat());
+        }
+        let mut lz4 = lz4_flex::frame::FrameEncoder::new(Vec::new());
+        lz4.write_all(data).unwrap();
+        let frame =
+            |data| ruzstd::encoding::compress_to_vec(data, ruzstd::encoding::CompressionLevel::Fastest);
+        let zstd = data.chunks(300).flat_map(frame).collect();
+        [(1, gzip.finish().unwrap()), (2, block(data)), (2, xerial), (3, lz4.finish().unwrap()), (4, zstd)]
+    }
+
+    #[test]
+    fn each_codec_decompresses_up_to_the_limit() {
+        let data = b"0123456789".repeat(100);
+        for (codec, compressed) in compressed(&data) {
+            let result =
+                |limit| decompress(codec, compressed.clone().into(), limit).map_err(|error| error.code);
+            assert_eq!(result(1000), Ok(data.clone().into()), "codec {codec}");
+            assert_eq!(result(999), Err(ResponseError::MessageTooLarge), "codec {codec}");
+        }
+    }
+}

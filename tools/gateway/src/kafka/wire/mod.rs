@@ -1,0 +1,8 @@
+//! Kafka's wire format. The `kafka-protocol` crate encodes and decodes the messages. Record batches are converted here,
+//! because that crate keeps only the last of several headers with the same name.
+
+mod compression;
+pub(super) mod consumer_protocol;
+mod layout;
+pub(super) mod record_batch;
+pub(super) mod request;

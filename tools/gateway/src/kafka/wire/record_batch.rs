@@ -1,0 +1,316 @@
+//! Converts between Kafka's record batches (message format 2, KIP-98) and sequor's.
+//!
+//! ```text
+//!    0  base offset i64       8  length i32           12  leader epoch i32     16  magic i8 = 2
+//!   17  CRC-32C of the rest  21  attributes i16       23  last offset delta i32
+//!   27  base timestamp i64   35  max timestamp i64    43  producer id i64      51  producer epoch i16
+//!   53  base sequence i32    57  record count i32     61  records, which may be compressed
+//!
+//!   record: length, attributes i8, timestamp delta, offset delta, key, value, header count, (name, value)*
+//! ```
+//!
+//! The integers of a record are zigzag varints. A byte array starts with its length, which is -1 for null.
+
+use std::sync::Arc;
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use kafka_protocol::ResponseError;
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
+use sequor_client::{
+    Header, Offset, Record, RecordRef,
+    protocol::{
+        InvalidRequestPart, Rejection,
+        batch::{BatchBuilder, BatchPushError},
+        limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, HEADERS_MAX},
+    },
+};
+
+use super::compression::decompress;
+use crate::kafka::error::{KafkaError, Result};
+
+/// How far a record's timestamp may be ahead of the clock, in milliseconds. Kafka 4 has the same default.
+pub(in crate::kafka) const TIMESTAMP_AHEAD_MS_MAX: i64 = 3_600_000;
+
+const HEADER_BYTES: usize = 61;
+/// The offset of the first byte that the length field counts.
+const LENGTH_END: usize = 12;
+/// The offset of the first byte that the CRC covers.
+const CRC_END: usize = 21;
+const MAGIC: u8 = 2;
+const CODEC_MASK: i16 = 0x07;
+/// The attributes of a transactional batch and of a control batch.
+const TRANSACTION_MASK: i16 = 0x30;
+/// Maximum size of the decompressed records in bytes. Kafka's encoding of a record can be larger than sequor's.
+const RECORDS_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
+
+/// The producer of a batch and the batch's first sequence number, if the producer is idempotent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::kafka) struct ProducerSequence {
+    pub(in crate::kafka) producer_id: i64,
+    pub(in crate::kafka) epoch: i16,
+    pub(in crate::kafka) sequence: i32,
+}
+
+pub(super) fn too_large() -> KafkaError {
+    let text = format!(
+        "a batch is limited to {BATCH_RECORDS_MAX} records and {BATCH_BYTES_MAX} bytes after decompression: send \
+         smaller batches"
+    );
+    KafkaError::new(ResponseError::MessageTooLarge, text)
+}
+
+fn invalid(text: impl Into<String>) -> KafkaError {
+    KafkaError::new(ResponseError::InvalidRecord, text)
+}
+
+/// Converts the batch that a client has sent to a topic. `now_ms` is the wall-clock time.
+///
+/// # Errors
+/// Returns `CorruptMessage` for a wrong checksum, `MessageTooLarge` if the records do not fit into one of sequor's
+/// batches, `InvalidTimestamp` for a record from the future, and `InvalidRecord` for any other invalid batch.
+pub(in crate::kafka) fn decode(
+    mut batch: Bytes,
+    topic: Arc<str>,
+    now_ms: i64,
+) -> Result<(BatchBuilder, Option<ProducerSequence>)> {
+    let total_bytes = batch.len();
+    if total_bytes < HEADER_BYTES || batch[16] != MAGIC {
+        return Err(invalid("expected a record batch in message format 2"));
+    }
+    let checksum = crc32c::crc32c(&batch[CRC_END..]);
+    let (_base_offset, length, _leader_epoch, _magic) =
+        (batch.get_i64(), batch.get_u32(), batch.get_i32(), batch.get_u8());
+    if length as usize != total_bytes - LENGTH_END {
+        return Err(invalid("expected exactly one record batch for the partition"));
+    }
+    if batch.get_u32() != checksum {
+        return Err(KafkaError::new(ResponseError::CorruptMessage, "the checksum of the batch is wrong"));
+    }
+    let (attributes, last_offset_delta) = (batch.get_i16(), batch.get_i32());
+    let (base_timestamp, _max_timestamp) = (batch.get_i64(), batch.get_i64());
+    let producer =
+        ProducerSequence { producer_id: batch.get_i64(), epoch: batch.get_i16(), sequence: batch.get_i32() };
+    let (producer, count) = (Some(producer).filter(|it| it.producer_id >= 0), batch.get_i32());
+    if attributes & TRANSACTION_MASK != 0 {
+        return Err(KafkaError::no_transactions());
+    }
+    if count < 1
+        || last_offset_delta != count - 1
+        || producer.is_some_and(|it| it.epoch < 0 || it.sequence < 0)
+    {
+        return Err(invalid("the record count, epoch or sequence number of the batch is invalid"));
+    }
+    let records = decompress(attributes & CODEC_MASK, batch, RECORDS_BYTES_MAX)?;
+    let (mut builder, mut rest) = (BatchBuilder::new().with_topic(Some(topic)), &records[..]);
+    for index in 0..count {
+        let record = take_record(&mut rest).ok_or_else(|| {
+            invalid(format!("record {index} is malformed, or has more than {HEADERS_MAX} headers"))
+        })?;
+        let timestamp = base_timestamp.wrapping_add(record.timestamp_delta);
+        if timestamp > now_ms + TIMESTAMP_AHEAD_MS_MAX {
+            let text =
+                format!("the timestamp {timestamp} of record {index} is more than an hour in the future");
+            return Err(KafkaError::new(ResponseError::InvalidTimestamp, text));
+        }
+        record.push_to(&mut builder, timestamp, &records).map_err(|error| match error {
+            BatchPushError::Record(
+                rejection @ Rejection::TooLarge {
+                    what: InvalidRequestPart::Key | InvalidRequestPart::Headers,
+                    ..
+                },
+            ) => invalid(format!("record {index}: {rejection}")),
+            _ => too_large(),
+        })?;
+    }
+    if !rest.is_empty() {
+        return Err(invalid("the batch has more records than its header says"));
+    }
+    Ok((builder, producer))
+}
+
+/// A record in a client's batch.
+struct KafkaRecord<'a> {
+    timestamp_delta: i64,
+    key: Option<&'a [u8]>,
+    value: Option<&'a [u8]>,
+    /// The names and values. A null value is empty.
+    headers: Vec<(&'a [u8], &'a [u8])>,
+}
+
+impl KafkaRecord<'_> {
+    /// Adds the record to a batch. `source` is the buffer that it borrows from.
+    fn push_to(
+        &self,
+        batch: &mut BatchBuilder,
+        timestamp: i64,
+        source: &Bytes,
+    ) -> Result<(), BatchPushError> {
+        if let (Some(value), []) = (self.value, &self.headers[..]) {
+            return batch.push_value(self.key, value, timestamp);
+        }
+        let share = |part| source.slice_ref(part);
+        batch.push(&Record {
+            timestamp,
+            key: self.key.map(share),
+            headers: self
+                .headers
+                .iter()
+                .map(|&(name, value)| Header { name: share(name), value: share(value) })
+                .collect(),
+            value: self.value.map(share),
+            topic: batch.topic().cloned(),
+        })
+    }
+}
+
+fn take_record<'a>(rest: &mut &'a [u8]) -> Option<KafkaRecord<'a>> {
+    let body = &mut take_bytes(rest)??;
+    let (_attributes, timestamp_delta, _offset_delta) =
+        (body.try_get_u8().ok()?, take_int(body)?, take_int(body)?);
+    let (key, value) = (take_bytes(body)?, take_bytes(body)?);
+    let count = usize::try_from(take_int(body)?).ok().filter(|count| *count <= HEADERS_MAX)?;
+    let headers = (0..count).map(|_| Some((take_bytes(body)??, take_bytes(body)?.unwrap_or_default())));
+    let headers = headers.collect::<Option<_>>()?;
+    body.is_empty().then_some(KafkaRecord { timestamp_delta, key, value, headers })
+}
+
+fn take_int(rest: &mut &[u8]) -> Option<i64> {
+    decode_varint(rest).ok().map(|zigzag| (zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
+}
+
+/// Returns `None` if the array is malformed, and `Some(None)` if it is null.
+fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
+    match take_int(rest)? {
+        -1 => Some(None),
+        length => rest.split_off(..usize::try_from(length).ok()?).map(Some),
+    }
+}
+
+/// Appends the records as one uncompressed batch that starts at the offset `first`.
+pub(in crate::kafka) fn encode<'a>(
+    out: &mut BytesMut,
+    first: Offset,
+    records: impl Iterator<Item = RecordRef<'a>>,
+) {
+    let mut records = records.peekable();
+    let Some(base_timestamp) = records.peek().map(|record| record.timestamp) else { return };
+    let (start, mut count, mut max_timestamp) = (out.len(), 0, base_timestamp);
+    out.put_bytes(0, HEADER_BYTES);
+    for record in records {
+        put_record(out, &record, record.timestamp.wrapping_sub(base_timestamp), count.into());
+        (count, max_timestamp) = (count + 1, max_timestamp.max(record.timestamp));
+    }
+    let batch = &mut out[start..];
+    let mut covered = &mut batch[CRC_END..];
+    covered.put_i16(0);
+    covered.put_i32(count - 1);
+    covered.put_i64(base_timestamp);
+    covered.put_i64(max_timestamp);
+    // The producer id, its epoch and the sequence number are all -1.
+    covered.put_bytes(0xff, 14);
+    covered.put_i32(count);
+    let (length, checksum) = (batch.len() - LENGTH_END, crc32c::crc32c(&batch[CRC_END..]));
+    let mut prefix = &mut batch[..CRC_END];
+    prefix.put_u64(first.0);
+    prefix.put_u32(length as u32);
+    prefix.put_i32(-1);
+    prefix.put_u8(MAGIC);
+    prefix.put_u32(checksum);
+}
+
+fn put_record(out: &mut BytesMut, record: &RecordRef<'_>, timestamp_delta: i64, offset_delta: i64) {
+    let (header_count, header_bytes) = record.headers().fold((0, 0), |(count, bytes), (name, value)| {
+        (count + 1, bytes + bytes_len(Some(name)) + bytes_len(Some(value)))
+    });
+    let integer_bytes = int_len(timestamp_delta) + int_len(offset_delta) + int_len(header_count);
+    put_int(out, (1 + integer_bytes + bytes_len(record.key) + bytes_len(record.value) + header_bytes) as i64);
+    out.put_u8(0);
+    put_int(out, timestamp_delta);
+    put_int(out, offset_delta);
+    put_bytes(out, record.key);
+    put_bytes(out, record.value);
+    put_int(out, header_count);
+    for (name, value) in record.headers() {
+        put_bytes(out, Some(name));
+        put_bytes(out, Some(value));
+    }
+}
+
+fn zigzag(value: i64) -> u64 {
+    (value << 1 ^ value >> 63) as u64
+}
+
+fn int_len(value: i64) -> usize {
+    encoded_len_varint(zigzag(value))
+}
+
+fn put_int(out: &mut BytesMut, value: i64) {
+    encode_varint(zigzag(value), out);
+}
+
+fn bytes_len(bytes: Option<&[u8]>) -> usize {
+    bytes.map_or(1, |bytes| int_len(bytes.len() as i64) + bytes.len())
+}
+
+fn put_bytes(out: &mut BytesMut, bytes: Option<&[u8]>) {
+    put_int(out, bytes.map_or(-1, |bytes| bytes.len() as i64));
+    out.put_slice(bytes.unwrap_or_default());
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use sequor_client::protocol::{Epoch, ProducerId, Sequence, batch::Batch};
+
+    use super::*;
+
+    fn seal(builder: BatchBuilder) -> Batch {
+        Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0))).unwrap()
+    }
+
+    fn to_kafka(records: &[Record]) -> BytesMut {
+        let (mut builder, mut out) = (BatchBuilder::new(), BytesMut::new());
+        records.iter().for_each(|record| builder.push(record).unwrap());
+        encode(&mut out, Offset(7), seal(builder).records().borrowed().map(Result::unwrap));
+        out
+    }
+
+    fn from_kafka(batch: BytesMut) -> Result<Vec<Record>, ResponseError> {
+        let (builder, _) = decode(batch.freeze(), "t".into(), 0).map_err(|error| error.code)?;
+        Ok(seal(builder).records().map(|record| Record { topic: None, ..record.unwrap() }).collect())
+    }
+
+    fn samples() -> [Record; 4] {
+        [
+            Record::new("plain").with_timestamp(1000),
+            Record::new("").with_key("").with_timestamp(-1),
+            Record::tombstone("gone"),
+            Record::new("x".repeat(200)).with_header("hop", "a").with_header("hop", "b").with_header("", ""),
+        ]
+    }
+
+    #[test]
+    fn records_survive_both_conversions() {
+        assert_eq!(from_kafka(to_kafka(&samples())).unwrap(), samples());
+    }
+
+    #[test]
+    fn a_flipped_bit_and_a_future_timestamp_are_rejected() {
+        let mut flipped = to_kafka(&samples());
+        flipped[HEADER_BYTES + 8] ^= 1;
+        assert_eq!(from_kafka(flipped), Err(ResponseError::CorruptMessage));
+        let future = Record::new("x").with_timestamp(TIMESTAMP_AHEAD_MS_MAX + 1);
+        assert_eq!(from_kafka(to_kafka(&[future])), Err(ResponseError::InvalidTimestamp));
+    }
+
+    proptest! {
+        #[test]
+        fn a_changed_batch_is_rejected_or_has_all_its_records(at: prop::sample::Index, byte: u8) {
+            let mut batch = to_kafka(&samples());
+            *at.get_mut(&mut batch) = byte;
+            let checksum = crc32c::crc32c(&batch[CRC_END..]);
+            batch[CRC_END - 4..CRC_END].copy_from_slice(&checksum.to_be_bytes());
+            prop_assert!(from_kafka(batch).ok().is_none_or(|records| records.len() == samples().len()));
+        }
+    }
+}

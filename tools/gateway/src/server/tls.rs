@@ -1,0 +1,112 @@
+//! The gateway's TLS settings, which are read again when their files change, and client certificates as principals.
+
+use std::{
+    fs, io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use rustls::{
+    RootCertStore, ServerConfig, ServerConnection,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+    server::WebPkiClientVerifier,
+};
+use sequor_transport::certificate::common_name;
+use tokio_rustls::TlsAcceptor;
+
+use super::{auth::check_principal, per_principal_clients::AuthenticatedUser};
+
+/// The PEM files of a gateway.
+#[derive(Debug)]
+pub(crate) struct TlsPaths {
+    pub(crate) cert: PathBuf,
+    pub(crate) key: PathBuf,
+    /// The CAs whose client certificates identify principals.
+    pub(crate) client_ca: Option<PathBuf>,
+}
+
+/// The inode, size and change time of each file, or `None` for a file that is missing.
+type FileVersions = Vec<Option<(u64, u64, i64, i64)>>;
+
+fn invalid(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()))
+}
+
+fn read_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    CertificateDer::pem_file_iter(path).and_then(Iterator::collect).map_err(|error| invalid(path, &error))
+}
+
+impl TlsPaths {
+    fn versions(&self) -> FileVersions {
+        let version =
+            |path| fs::metadata(path).ok().map(|it| (it.ino(), it.len(), it.ctime(), it.ctime_nsec()));
+        [&self.cert, &self.key].into_iter().chain(&self.client_ca).map(version).collect()
+    }
+
+    fn load(&self) -> io::Result<TlsAcceptor> {
+        #[expect(
+            deprecated,
+            reason = "rustls calls its provider on ring deprecated, because it has no post-quantum exchange"
+        )]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let verifier = match &self.client_ca {
+            None => WebPkiClientVerifier::no_client_auth(),
+            Some(path) => {
+                let mut roots = RootCertStore::empty();
+                for ca in read_certificates(path)? {
+                    roots.add(ca).map_err(|error| invalid(path, &error))?;
+                }
+                // A client without a certificate can still use a bearer token.
+                let builder =
+                    WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
+                builder.allow_unauthenticated().build().map_err(|error| invalid(path, &error))?
+            }
+        };
+        let chain = read_certificates(&self.cert)?;
+        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|error| invalid(&self.key, &error))?;
+        let mut config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .and_then(|config| config.with_client_cert_verifier(verifier).with_single_cert(chain, key))
+            .map_err(|error| invalid(&self.cert, &error))?;
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        Ok(TlsAcceptor::from(Arc::new(config)))
+    }
+}
+
+/// A TLS acceptor that follows its files, so that a renewed certificate needs no restart.
+pub(crate) struct ReloadingAcceptor {
+    paths: TlsPaths,
+    versions: FileVersions,
+    acceptor: TlsAcceptor,
+}
+
+impl ReloadingAcceptor {
+    /// # Errors
+    /// Fails if a file cannot be read, if a certificate or the key is invalid, or if the two do not match.
+    pub(crate) fn new(paths: TlsPaths) -> io::Result<Self> {
+        Ok(Self { versions: paths.versions(), acceptor: paths.load()?, paths })
+    }
+
+    /// Returns the acceptor for a new connection. While the files are invalid, as they are between the renewal of the
+    /// certificate and that of its key, it is the last valid one.
+    pub(super) fn current(&mut self) -> TlsAcceptor {
+        let versions = self.paths.versions();
+        if versions != self.versions {
+            self.versions = versions;
+            match self.paths.load() {
+                Ok(acceptor) => self.acceptor = acceptor,
+                Err(error) => tracing::warn!("still using the previous certificate: {error}"),
+            }
+        }
+        self.acceptor.clone()
+    }
+}
+
+/// Returns the principal that the common name of a verified client certificate names.
+pub(super) fn certified_user(connection: &ServerConnection) -> Option<AuthenticatedUser> {
+    let name = common_name(connection.peer_certificates()?.first()?)
+        .ok_or("it needs exactly one common name".into());
+    let checked = name.and_then(|name| check_principal(&name).map(|()| AuthenticatedUser(name.into())));
+    checked.inspect_err(|reason| tracing::warn!("ignoring a client certificate: {reason}")).ok()
+}

@@ -1,0 +1,8 @@
+//! Kafka's protocol, tested with single requests. `benches/compat/kafka-clients` runs real clients.
+
+mod access_control;
+mod fetch;
+mod groups;
+mod produce;
+pub(crate) mod test_client;
+mod topics;
