@@ -26,8 +26,8 @@ fn targets() -> Vec<sequor_wal::fuzz::WalFuzzTarget> {
     parts.concat()
 }
 
-/// The target whose entry point and replay test are in another package.
-const EXTERNAL_TARGET: &str = "cli_input_parser";
+/// The targets whose entry points and replay tests are in other packages.
+const EXTERNAL_TARGETS: [&str; 2] = ["cli_input_parser", "kafka_request"];
 
 fn fuzz_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../tools/fuzz")
@@ -81,7 +81,7 @@ fn committed_seeds_match_the_current_encoding() {
 #[test]
 fn every_entry_point_has_a_target_and_a_small_corpus() {
     let named = targets().into_iter().map(|(name, _)| name.to_owned());
-    let names: BTreeSet<String> = named.chain([EXTERNAL_TARGET.to_owned()]).collect();
+    let names: BTreeSet<String> = named.chain(EXTERNAL_TARGETS.map(str::to_owned)).collect();
     let manifest = fs::read_to_string(fuzz_dir().join("Cargo.toml")).unwrap();
     let limits = fs::read_to_string(fuzz_dir().join("targets")).unwrap();
     let limits: BTreeSet<String> = limits
@@ -95,7 +95,7 @@ fn every_entry_point_has_a_target_and_a_small_corpus() {
         let source = fs::read_to_string(fuzz_dir().join(format!("fuzz_targets/{name}.rs"))).unwrap();
         let (package, entry) = name.split_once('_').unwrap();
         let call = format!("sequor_{package}::fuzz::{entry}(data)");
-        assert!(name == EXTERNAL_TARGET || source.contains(&call), "{source}");
+        assert!(EXTERNAL_TARGETS.contains(&name.as_str()) || source.contains(&call), "{source}");
     }
     let dirs = fs::read_dir(fuzz_dir().join("corpus")).unwrap();
     let dirs: BTreeSet<String> = dirs.map(|dir| file_name(&dir.unwrap().path())).collect();

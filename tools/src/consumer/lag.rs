@@ -188,6 +188,8 @@ pub(super) async fn list(client: &Client, format: OutputFormat) -> Result<(), Cl
         let (row, holder) =
             (GroupLagJson::new(client, status), holders.get(&status.lag.group.producer_name()));
         let member = holder.map(|holder| sanitize(&String::from_utf8_lossy(&holder.value)));
+        let has_kafka_member = status.lag.members > 0 && super::is_kafka_group(&status.lag.group);
+        let member = member.or_else(|| has_kafka_member.then(|| "a Kafka consumer".to_owned()));
         let style = if member.is_some() { RowStyle::Plain } else { RowStyle::Faint };
         let member = member.unwrap_or_else(|| "none".to_owned());
         let bound = if status.lag.is_exact { "" } else { "at most " };

@@ -30,7 +30,7 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    CallError, Client, ConsumerError, LockError, UnprocessedRecords,
+    CallError, Client, ConsumerError, ConsumerGroupState, GroupLag, LockError, UnprocessedRecords,
     protocol::{Offset, RecordFilter, Rejection},
 };
 use serde::de::IgnoredAny;
@@ -309,6 +309,7 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
             }
             ConsumerCommand::DeadLetters(args) => dead_letters::run(&client, args).await,
             ConsumerCommand::Delete { group, .. } => {
+                check_no_kafka_member(&client.lags_of(&group).await?)?;
                 for existing in find_group(&client, &group).await? {
                     if existing.name == group && existing.base_name() != group {
                         return Err(CliExitCode::Precondition.because(format!(
@@ -389,6 +390,7 @@ async fn run_member(
 
 async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Result<(), CliError> {
     let before = client.lags_of(&group).await?;
+    check_no_kafka_member(&before)?;
     let position = before.iter().map(|lag| lag.group.position).max().ok_or_else(|| no_such_group(&group))?;
     if !yes && before.iter().all(|lag| (lag.first..position).contains(&offset)) {
         return Err(CliExitCode::Precondition.because(format!(
@@ -406,6 +408,26 @@ async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Resu
     }
     print_skipped(skipped);
     Ok(())
+}
+
+/// Returns whether Kafka clients use this group, through a gateway.
+pub(crate) fn is_kafka_group(group: &ConsumerGroupState) -> bool {
+    group
+        .filter
+        .topic
+        .as_ref()
+        .is_some_and(|topic| group.name.starts_with("kafka/") && group.name.ends_with(topic))
+}
+
+/// Fails if a Kafka consumer owns the group's topic. It would not notice a change, and its next commit would undo it.
+fn check_no_kafka_member(lags: &[GroupLag]) -> Result<(), CliError> {
+    match lags.iter().find(|lag| lag.members > 0 && is_kafka_group(&lag.group)) {
+        None => Ok(()),
+        Some(lag) => Err(CliExitCode::Precondition.because(format!(
+            "nothing was changed: a Kafka consumer is a member of {}. Stop the group's consumers first",
+            sanitize(&lag.group.name)
+        ))),
+    }
 }
 
 /// Converts an error from moving a group into a failure that names the flag for a trimmed offset.

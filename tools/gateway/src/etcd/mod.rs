@@ -173,8 +173,8 @@ impl EtcdCall {
     }
 }
 
-/// Authenticates a request by its token or certificate, and returns the caller's context. `own` is the context with the gateway's own
-/// permissions.
+/// Authenticates a request by its token or certificate, and returns the caller's context. `own` is the context with
+/// the gateway's own permissions.
 async fn caller_context(
     own: CallContext,
     auth: &Authenticator,

@@ -33,6 +33,8 @@ use crate::server::per_principal_clients::AuthenticatedUser;
 
 /// Maximum size of a request in bytes.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
+/// A larger request is read only with a permit. No client's default settings exceed this many bytes for one topic.
+const SMALL_REQUEST_BYTES_MAX: usize = 2 << 20;
 /// Maximum size in bytes of a request before the client has authenticated.
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of requests of one connection that have no response yet.
@@ -145,9 +147,14 @@ impl Connection {
                 }
             };
             let Some(length) = length else { return Ok(()) };
-            // A request below 1 KiB needs no permit, so a producer cannot delay the heartbeats of other connections.
-            let memory = Arc::clone(&self.user.memory).acquire_many_owned((length >> 10) as u32).await;
+            let large = match length > SMALL_REQUEST_BYTES_MAX {
+                true => Some(self.user.large_requests.acquire().await),
+                false => None,
+            };
             let Some(frame) = read_frame(&mut socket, length).await else { return Ok(()) };
+            // A stalled sender holds no memory permit. A request below 1 KiB, such as a heartbeat, needs none.
+            let memory = Arc::clone(&self.user.memory).acquire_many_owned((length >> 10) as u32).await;
+            drop(large);
             let response = match request::decode(frame)? {
                 (header, Some(Request::Produce(request))) => produce::submit(self, header, request).await,
                 (header, request) => Box::pin(dispatch::handle(self, header, request)),
@@ -169,8 +176,9 @@ impl Connection {
                 next = queue.recv() => next,
                 never = self.tails.close_when_unused() => match never {},
             };
-            let Some((response, _slot, _memory)) = next else { return Ok(()) };
+            let Some((response, _slot, memory)) = next else { return Ok(()) };
             let response = response.await?;
+            drop(memory);
             if is_writable && !response.is_empty() {
                 let sent = timeout(TRANSFER_TIMEOUT, send(&mut socket, &response)).await;
                 is_writable =

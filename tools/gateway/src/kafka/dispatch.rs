@@ -45,6 +45,9 @@ pub(super) async fn handle(
         Request::ListOffsets(it) => header.respond(&list_offsets::list_offsets(connection, it).await),
         Request::Metadata(it) => header.respond(&topics::metadata::metadata(connection, it, version).await?),
         Request::CreateTopics(it) => header.respond(&topics::admin::create_topics(connection, it).await),
+        Request::CreatePartitions(it) => {
+            header.respond(&topics::admin::create_partitions(connection, it).await)
+        }
         Request::DeleteTopics(it) => header.respond(&topics::admin::delete_topics(connection, it).await),
         Request::DeleteRecords(it) => header.respond(&topics::admin::delete_records(connection, it).await),
         Request::DescribeConfigs(it) => {

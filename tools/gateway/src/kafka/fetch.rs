@@ -39,7 +39,7 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Minimum time that a request waits for records that are known to exist.
 const BACKLOG_WAIT_MIN: Duration = Duration::from_millis(500);
 /// Maximum number of topics with a backlog that one request reads. Each tail can buffer several megabytes.
-const BACKLOG_TAILS_MAX: usize = 16;
+const BACKLOG_TAILS_MAX: usize = 32;
 /// Time after which a tail that no request uses is closed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -121,6 +121,11 @@ struct PartitionRead<'a> {
 }
 
 impl PartitionRead<'_> {
+    /// Returns whether the read has no records yet, although some are on their way.
+    fn awaits_backlog(&self) -> bool {
+        self.records.is_empty() && self.cursor.as_ref().is_ok_and(|it| it.has_backlog() && it.tail.is_some())
+    }
+
     /// Adds the batches that have arrived, while the response's `total_bytes` stay within `limit`. The first batch of a
     /// response may exceed all limits (KIP-74). Returns whether the response should be sent without waiting.
     fn read_available(&mut self, context: &mut Context<'_>, total_bytes: &mut usize, limit: usize) -> bool {
@@ -170,7 +175,7 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> Fet
         PartitionRead { topic, request, cursor: cursor.await, records: BytesMut::new() }
     });
     let mut reads = join_all(reads.collect::<Vec<_>>()).await;
-    let has_backlog = open_tails(client, &mut reads).await;
+    open_tails(client, &mut reads).await;
 
     let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(WAIT_MAX);
     let (min_bytes, mut total_bytes) = (usize::try_from(request.min_bytes).unwrap_or(0), 0);
@@ -180,8 +185,8 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> Fet
     let collect = poll_fn(|context| {
         let must_send =
             reads.iter_mut().fold(false, |any, it| it.read_available(context, &mut total_bytes, limit) | any);
-        let awaits_backlog =
-            has_backlog && total_bytes == 0 && backlog_timer.as_mut().poll(context).is_pending();
+        let awaits_backlog = reads.iter().any(PartitionRead::awaits_backlog)
+            && backlog_timer.as_mut().poll(context).is_pending();
         let is_due = total_bytes >= min_bytes || timer.as_mut().poll(context).is_ready();
         if must_send || is_due && !awaits_backlog { Poll::Ready(()) } else { Poll::Pending }
     });
@@ -195,12 +200,12 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> Fet
 }
 
 /// Opens the tails of a request. If too many topics have a backlog, it picks some of them at random, so that each gets
-/// its turn. Returns whether any topic has a backlog.
-async fn open_tails(client: &Client, reads: &mut [PartitionRead<'_>]) -> bool {
+/// its turn.
+async fn open_tails(client: &Client, reads: &mut [PartitionRead<'_>]) {
     let has_backlog = |read: &&mut PartitionRead<'_>| read.cursor.as_ref().is_ok_and(Cursor::has_backlog);
     let (mut behind, caught_up): (Vec<_>, Vec<_>) = reads.iter_mut().partition(has_backlog);
     behind.shuffle(&mut rand::rng());
-    let is_behind = !behind.is_empty();
+
     for deferred in behind.drain(BACKLOG_TAILS_MAX.min(behind.len())..) {
         if let Ok(cursor) = &mut deferred.cursor {
             (cursor.tail, cursor.unsent) = (None, None);
@@ -214,7 +219,6 @@ async fn open_tails(client: &Client, reads: &mut [PartitionRead<'_>]) -> bool {
             }
         }
     }
-    is_behind
 }
 
 /// Returns the response for one partition, and keeps its cursor for the next request.

@@ -17,6 +17,8 @@ mod connection;
 mod dispatch;
 mod error;
 mod fetch;
+#[cfg(test)]
+mod fuzz;
 mod gateways;
 mod groups;
 mod list_offsets;

@@ -20,6 +20,9 @@ use crate::{
     log::anonymous_sessions::SessionPool, server::error_response::error_chain, streams::BODIES_KIB_PER_USER,
 };
 
+/// Maximum number of large requests that are received concurrently for one user.
+const LARGE_REQUESTS_MAX: usize = 4;
+
 /// A principal, with the resources that all its connections share.
 #[derive(Debug)]
 pub(super) struct User {
@@ -31,12 +34,21 @@ pub(super) struct User {
     pub(super) sessions: SessionPool,
     /// The memory budget for requests. One permit is 1 KiB.
     pub(super) memory: Arc<Semaphore>,
+    /// One permit for each large request that is being received.
+    pub(super) large_requests: Semaphore,
 }
 
 impl User {
     fn new(name: Option<Arc<str>>, client: Client) -> Arc<Self> {
         let memory = Arc::new(Semaphore::new(BODIES_KIB_PER_USER));
-        Arc::new(Self { name, kv: client.kv(), client, sessions: SessionPool::default(), memory })
+        Arc::new(Self {
+            name,
+            kv: client.kv(),
+            client,
+            sessions: SessionPool::default(),
+            memory,
+            large_requests: Semaphore::new(LARGE_REQUESTS_MAX),
+        })
     }
 }
 

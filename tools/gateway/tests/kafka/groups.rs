@@ -1,6 +1,9 @@
 //! Consumer groups and their offsets. The state machines have their own tests.
 
+use std::{path::Path, process::Command, time::Duration};
+
 use bytes::{BufMut as _, Bytes, BytesMut};
+use futures_util::future::try_join_all;
 use kafka_protocol::{
     ResponseError::*,
     messages::{
@@ -106,7 +109,7 @@ async fn another_gateway_takes_over_a_group_without_a_rebalance() {
     let member = Member::join(&mut at_victim, &group).await.unwrap();
     victim.kill();
     while coordinator(&mut at_survivor, &group).await != survivor.kafka_address {
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(member.heartbeat(&mut at_survivor, &group).await, Ok(()));
     assert_eq!(at_survivor.commit(&group, member.caller(), 1).await, Ok(()));
@@ -153,6 +156,30 @@ async fn the_brokers_compute_the_lag_of_a_kafka_group() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_command_line_changes_a_kafka_group_only_after_its_members_have_left() {
+    let (cluster, gateway, _) = start().await;
+    let sequor = |args: &str| {
+        let mut command =
+            Command::new(Path::new(env!("CARGO_BIN_EXE_sequor-gateway")).with_file_name("sequor"));
+        let done =
+            command.env("SEQUOR_CONTEXT", cluster.dir().context()).args(args.split(' ')).output().unwrap();
+        (done.status.code().unwrap(), String::from_utf8([done.stdout, done.stderr].concat()).unwrap())
+    };
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    kafka.produce("orders", ANONYMOUS, &["a", "b"]).await.unwrap();
+    let member = Member::join(&mut kafka, "g").await.unwrap();
+    kafka.commit("g", member.caller(), 2).await.unwrap();
+    assert!(sequor("consumer list").1.contains("a Kafka consumer"));
+    let (seek, delete) = ("consumer seek kafka/g/orders 1 --yes", "consumer delete kafka/g/orders --yes");
+    assert_eq!((sequor(seek).0, sequor(delete).0), (3, 3));
+
+    let leave = LeaveGroupRequest::default().with_group_id(group_id("g")).with_member_id(text(&member.id));
+    kafka.call(1, &leave).await;
+    assert_eq!((sequor(seek).0, kafka.committed("g").await.unwrap().0), (0, 1));
+    assert_eq!((sequor(delete).0, kafka.committed("g").await.unwrap().0), (0, -1));
+}
+
 #[tokio::test]
 async fn groups_are_listed_and_described_and_only_an_empty_one_is_deleted() {
     let (_cluster, gateway, native) = start().await;
@@ -172,6 +199,21 @@ async fn groups_are_listed_and_described_and_only_an_empty_one_is_deleted() {
     let described = kafka.call(0, &DescribeGroupsRequest::default().with_groups(groups)).await.groups;
     let described: Vec<_> = described.iter().map(|it| (it.group_state.as_str(), it.members.len())).collect();
     assert_eq!(described, [("Stable", 1), ("Dead", 0), ("Dead", 0)]);
+}
+
+#[tokio::test]
+async fn a_group_holds_many_members_with_long_subscriptions() {
+    let (_cluster, gateway, native) = start().await;
+    let topics: Vec<_> = (0..100).map(|number| format!("{}-{number}", "t".repeat(200))).collect();
+    try_join_all(topics.iter().map(|topic| native.create_topic(topic, TopicRetention::Log))).await.unwrap();
+    let (mut kafka, names) =
+        (KafkaClient::connect(&gateway).await, topics.iter().map(|topic| name(topic)).collect());
+    let request = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("g"))
+        .with_subscribed_topic_names(Some(names));
+    for _ in 0..30 {
+        assert_eq!(kafka.call(0, &request).await.error_code, 0);
+    }
 }
 
 #[tokio::test]

@@ -100,6 +100,10 @@ async fn the_configuration_of_a_topic_is_its_retention() {
     assert_eq!(alter(kafka, "state", "flush.ms", "1").await, Err(InvalidConfig));
     assert_eq!(retention("state").await, TopicRetention::Own { age_ms: Some(60_000), bytes: None });
     assert_eq!(setting(kafka, "state", "retention.ms").await, "60000");
+
+    assert_eq!(create(kafka, "back", &[("cleanup.policy", "compact")]).await, Ok(()));
+    assert_eq!(alter(kafka, "back", "cleanup.policy", "delete").await, Ok(()));
+    assert_eq!(retention("back").await, TopicRetention::Log);
 }
 
 #[tokio::test]

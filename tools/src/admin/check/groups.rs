@@ -70,9 +70,13 @@ fn check_group(group_name: &str, all: &[GroupStatus], wait: Duration) -> Vec<Fin
         records(|it| it.lag.records, |it| it.lag.is_exact).filter(|_| missed.is_none())
     {
         if !has_members && waits >= wait {
+            let member = if crate::consumer::is_kafka_group(group) {
+                "Kafka consumer"
+            } else {
+                "`sequor consumer run`"
+            };
             let advice = format!(
-                "start its `sequor consumer run`; use `sequor check --group-wait 25h` for groups that run once a \
-                 day; {delete}"
+                "start its {member}; use `sequor check --group-wait 25h` for groups that run once a day; {delete}"
             );
             let message = format!("has had {pending} to process for {waited}, and has no members");
             report(Severity::Warning, message, advice);

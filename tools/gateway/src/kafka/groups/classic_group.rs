@@ -227,6 +227,7 @@ impl ClassicGroup {
     fn check_member(&self, member_id: &str, instance_id: Option<&str>) -> Result<()> {
         match self.static_member(instance_id) {
             Some(current) if current != member_id => Err(ResponseError::FencedInstanceId),
+            None if instance_id.is_some() => Err(ResponseError::UnknownMemberId),
             _ if self.members.contains_key(member_id) => Ok(()),
             _ => Err(ResponseError::UnknownMemberId),
         }
@@ -362,6 +363,18 @@ mod tests {
         assert_eq!(group.state(), "PreparingRebalance");
         group.expire(Instant::now() + REBALANCE_TIMEOUT + MOMENT);
         assert_eq!((group.state(), &*group.leader), ("CompletingRebalance", "b"));
+    }
+
+    #[test]
+    fn a_new_coordinator_waits_longer_for_a_static_member_than_for_a_dynamic_one() {
+        for (instance_id, state) in [(None, "Empty"), (Some("pod"), "Stable")] {
+            let stored = postcard::to_stdvec(&group_of(&session(instance_id, None))).unwrap();
+            let mut group: ClassicGroup = postcard::from_bytes(&stored).unwrap();
+            group.expire(Instant::now() + 5 * MOMENT);
+            assert_eq!(group.state(), "Stable");
+            group.expire(Instant::now() + 15 * MOMENT);
+            assert_eq!(group.state(), state);
+        }
     }
 
     #[test]

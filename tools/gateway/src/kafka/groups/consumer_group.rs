@@ -33,6 +33,8 @@ const LEAVE_EPOCH: i32 = -1;
 const STATIC_LEAVE_EPOCH: i32 = -2;
 /// How often a member's subscription is matched against the topics, to find those that were created or deleted.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
+/// In a group with more members than this, the interval grows, so that an idle group causes a constant load.
+const RESOLVES_PER_INTERVAL_MAX: usize = 4;
 
 /// Topics by name, with Kafka's ids. Classic members need no ids, and have 0.
 pub(super) type TopicIds = BTreeMap<String, u128>;
@@ -164,7 +166,8 @@ impl ConsumerGroup {
     /// Returns a member's subscription, and whether it is time to resolve it again.
     pub(super) fn subscription(&self, member_id: &str, now: Instant) -> Option<(Subscription, bool)> {
         let member = self.members.get(member_id)?;
-        Some((member.subscription.clone(), member.resolved_at.is_none_or(|at| now > at + RESOLVE_INTERVAL)))
+        let interval = RESOLVE_INTERVAL * self.members.len().div_ceil(RESOLVES_PER_INTERVAL_MAX) as u32;
+        Some((member.subscription.clone(), member.resolved_at.is_none_or(|at| now > at + interval)))
     }
 
     /// Returns the member's epoch and its assignment.

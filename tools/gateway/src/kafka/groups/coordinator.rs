@@ -1,7 +1,7 @@
 //! Holds the groups that this gateway coordinates, and stores each change of a group by compare-and-set.
 //!
 //! Two gateways may both coordinate a group for a moment, while their lists of gateways differ. Only one of them can
-//! store a change or commit an offset. The other one drops its copy, and tells its clients to find the coordinator again.
+//! store a change or commit an offset. The other one drops its copy, and sends its clients to the other.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -12,6 +12,7 @@ use std::{
 
 use futures_util::future::join_all;
 use kafka_protocol::ResponseError;
+
 use sequor_client::{Compare, CompareOp, KeyRange, Kv, Op, RangeQuery, Transaction, protocol::Revision};
 use tokio::{
     sync::{self, Notify},
@@ -43,7 +44,7 @@ impl StoredGroup {
     pub(super) async fn load(kv: &Kv, id: &GroupId) -> Result<Self> {
         let Some(item) = kv.get(id.members_key()).await? else { return Ok(Self::default()) };
         // If another version has written the group in another format, its members join again.
-        let group: Group = postcard::from_bytes(&item.value.unwrap_or_default()).unwrap_or_default();
+        let group = item.value.and_then(|value| decode(&value)).unwrap_or_default();
         Ok(Self { owned: owned_topics(&group), group, revision: item.modified })
     }
 
@@ -51,9 +52,7 @@ impl StoredGroup {
         let owned = owned_topics(&self.group);
         let members = match self.group.is_empty() {
             true => Op::delete(KeyRange::One(id.members_key())),
-            false => {
-                Op::put(id.members_key(), postcard::to_stdvec(&self.group).expect("a group is serializable"))
-            }
+            false => Op::put(id.members_key(), encode(&self.group)),
         };
         let gained = owned.difference(&self.owned).map(|topic| Op::put(id.owner_key(topic), ""));
         let lost = self.owned.difference(&owned).map(|topic| Op::delete(KeyRange::One(id.owner_key(topic))));
@@ -66,6 +65,17 @@ impl StoredGroup {
             (if self.group.is_empty() { Revision(0) } else { done.revision }, owned);
         Ok(())
     }
+}
+
+/// Members repeat the same long lists of topics, so a group is compressed to fit into one value.
+fn encode(group: &Group) -> Vec<u8> {
+    lz4_flex::compress_prepend_size(&postcard::to_stdvec(group).expect("a group is serializable"))
+}
+
+fn decode(value: &[u8]) -> Option<Group> {
+    // LZ4 cannot expand its input more than 255 times.
+    let (length, block) = lz4_flex::block::uncompressed_size(value).ok()?;
+    postcard::from_bytes(&lz4_flex::decompress(block, length.min(255 * block.len())).ok()?).ok()
 }
 
 fn owned_topics(group: &Group) -> BTreeSet<String> {

@@ -13,6 +13,10 @@ use crate::kafka::connection::Liveness;
 /// Maximum number of members of a group.
 pub(super) const MEMBERS_MAX: usize = 1000;
 
+/// Time that a dynamic member has to contact a new coordinator. `kafka-go` never does: it joins as a new member, which
+/// would wait for the old one's session timeout.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A member's identity, and what tells whether it is alive.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct MemberSession {
@@ -49,7 +53,11 @@ impl MemberSession {
     /// Returns whether the member is gone. A dynamic member is gone as soon as it is disconnected. A member that waits
     /// for a response sends no heartbeats, so it does not time out.
     pub(super) fn has_expired(&self, now: Instant, is_waiting: bool) -> bool {
-        let has_timed_out = now.saturating_duration_since(self.last_contact.at) > self.session_timeout;
+        let timeout = match (&self.last_contact.connection, &self.instance_id) {
+            (None, None) => self.session_timeout.min(FAILOVER_TIMEOUT),
+            _ => self.session_timeout,
+        };
+        let has_timed_out = now.saturating_duration_since(self.last_contact.at) > timeout;
         match self.is_disconnected() {
             true => self.instance_id.is_none() || has_timed_out,
             false => has_timed_out && !is_waiting,
@@ -101,11 +109,18 @@ pub(super) struct Joined {
 
 #[cfg(test)]
 pub(super) mod test_members {
+    use std::sync::LazyLock;
+
+    use tokio::sync::watch;
+
     use super::*;
     use crate::kafka::wire::consumer_protocol::{PROTOCOL_TYPE, encode_subscription};
 
     pub(in crate::kafka::groups) const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
     pub(in crate::kafka::groups) const REBALANCE_TIMEOUT: Duration = Duration::from_secs(20);
+
+    /// A connection that never ends.
+    static OPEN: LazyLock<(watch::Sender<()>, Liveness)> = LazyLock::new(Liveness::channel);
 
     pub(in crate::kafka::groups) fn session(
         instance_id: Option<&str>,
@@ -117,7 +132,10 @@ pub(super) mod test_members {
             instance_id: instance_id.map(Into::into),
             session_timeout: SESSION_TIMEOUT,
             rebalance_timeout: REBALANCE_TIMEOUT,
-            last_contact: Contact { at: Instant::now(), connection },
+            last_contact: Contact {
+                at: Instant::now(),
+                connection: connection.or_else(|| Some(OPEN.1.clone())),
+            },
         }
     }
 

@@ -33,6 +33,10 @@ pub(in crate::kafka) async fn run(client: &Client) {
 }
 
 async fn sweep_if_due(client: &Client, now_ms: i64) -> Result<(), KvError> {
+    let first = client.producers(NAME_PREFIX, 2).await?.producers;
+    if !first.iter().any(|producer| producer.name.starts_with(NAME_PREFIX)) {
+        return Ok(());
+    }
     let (kv, end) = (client.kv(), client.end().await?.end);
     let stored = kv.get(SWEEP_KEY).await?;
     let last: Option<(i64, Offset)> =

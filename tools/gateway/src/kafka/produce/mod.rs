@@ -10,7 +10,7 @@ use kafka_protocol::{
     ResponseError,
     messages::{
         InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse, ProducerId,
-        produce_request::PartitionProduceData,
+        produce_request::{PartitionProduceData, TopicProduceData},
         produce_response::{PartitionProduceResponse, TopicProduceResponse},
     },
 };
@@ -41,18 +41,20 @@ pub(super) async fn submit(
     header: RequestHeader,
     request: ProduceRequest,
 ) -> PendingResponse<'_> {
-    let (acks, mut topics) = (request.acks, Vec::new());
-    for topic in request.topic_data {
-        let mut partitions = Vec::new();
-        for partition in topic.partition_data {
-            let index = partition.index;
-            let append = submit_batch(connection, &topic.name, partition, acks).await;
-            partitions.push((index, append.unwrap_or_else(|error| Box::pin(ready(Err(error))))));
-            // Decompression takes CPU time, and a request can have thousands of batches.
-            tokio::task::consume_budget().await;
-        }
-        topics.push((topic.name, partitions));
-    }
+    let acks = request.acks;
+    let topics =
+        request.topic_data.into_iter().map(|TopicProduceData { name, partition_data, .. }| async move {
+            let mut partitions = Vec::new();
+            for partition in partition_data {
+                // Decompression takes CPU time, and a request can have thousands of batches.
+                tokio::task::consume_budget().await;
+                let index = partition.index;
+                let append = submit_batch(connection, &name, partition, acks).await;
+                partitions.push((index, append.unwrap_or_else(|error| Box::pin(ready(Err(error))))));
+            }
+            (name, partitions)
+        });
+    let topics = join_all(topics).await;
     Box::pin(async move {
         let topics = topics.into_iter().map(|(name, partitions)| async move {
             let partitions = partitions.into_iter().map(|(index, append)| async move {
@@ -60,10 +62,13 @@ pub(super) async fn submit(
                 if let (0, Err(error)) = (acks, &result) {
                     tracing::warn!("lost a batch that a Kafka client sent with acks=0: {}", error.message);
                 }
+                // The first offset of the topic is not known here. But after `UnknownProducerId` with -1 for it, the Java
+                // client retries the same batch until it times out, instead of starting a new epoch.
                 let offset = result.as_ref().ok().and_then(|written| written.topic_offset);
                 PartitionProduceResponse::default()
                     .with_index(index)
                     .with_base_offset(offset.map_or(-1, |offset| offset.0 as i64))
+                    .with_log_start_offset(if result.is_ok() { -1 } else { 0 })
                     .with_error_code(result.error_code())
                     .with_error_message(result.error_message())
             });

@@ -1,11 +1,14 @@
-//! `CreateTopics`, `DeleteTopics`, `DeleteRecords`, `DescribeConfigs` and `IncrementalAlterConfigs`.
+//! The requests that create, describe, alter, trim and delete topics.
 
+use futures_util::future::join_all;
 use kafka_protocol::{
     ResponseError,
     messages::{
-        CreateTopicsRequest, CreateTopicsResponse, DeleteRecordsRequest, DeleteRecordsResponse,
-        DeleteTopicsRequest, DeleteTopicsResponse, DescribeConfigsRequest, DescribeConfigsResponse,
-        IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
+        CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse,
+        DeleteRecordsRequest, DeleteRecordsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
+        DescribeConfigsRequest, DescribeConfigsResponse, IncrementalAlterConfigsRequest,
+        IncrementalAlterConfigsResponse,
+        create_partitions_response::CreatePartitionsTopicResult,
         create_topics_request::CreatableTopic,
         create_topics_response::CreatableTopicResult,
         delete_records_request::DeleteRecordsPartition,
@@ -48,14 +51,12 @@ pub(in crate::kafka) async fn create_topics(
     connection: &Connection,
     request: CreateTopicsRequest,
 ) -> CreateTopicsResponse {
-    let mut results = Vec::new();
-    for topic in request.topics {
+    let results = request.topics.into_iter().map(|topic| async move {
         let created = create_topic(connection, &topic, request.validate_only).await;
         let result = CreatableTopicResult::default().with_name(topic.name);
-        results
-            .push(result.with_error_code(created.error_code()).with_error_message(created.error_message()));
-    }
-    CreateTopicsResponse::default().with_topics(results)
+        result.with_error_code(created.error_code()).with_error_message(created.error_message())
+    });
+    CreateTopicsResponse::default().with_topics(join_all(results).await)
 }
 
 async fn create_topic(connection: &Connection, topic: &CreatableTopic, validate_only: bool) -> Result<()> {
@@ -69,6 +70,9 @@ async fn create_topic(connection: &Connection, topic: &CreatableTopic, validate_
     }
     if topic.num_partitions == 0 || topic.num_partitions < -1 {
         return Err(ResponseError::InvalidPartitions.into());
+    }
+    if topic.replication_factor == 0 || topic.replication_factor < -1 {
+        return Err(ResponseError::InvalidReplicationFactor.into());
     }
     let mut config = TopicConfig::default();
     for setting in &topic.configs {
@@ -86,21 +90,46 @@ async fn create_topic(connection: &Connection, topic: &CreatableTopic, validate_
             "created topic {name} with one partition, although a Kafka client asked for {partitions}"
         );
     }
-    config.store_policy(&connection.server.users.gateway.kv, &created, &TopicConfig::default()).await
+    config.store(&connection.server.users.gateway.kv, &created).await
+}
+
+/// Succeeds without adding partitions, as `CreateTopics` does. Spring sends this request at each start.
+pub(in crate::kafka) async fn create_partitions(
+    connection: &Connection,
+    request: CreatePartitionsRequest,
+) -> CreatePartitionsResponse {
+    let mut results = Vec::new();
+    for topic in request.topics {
+        let (name, count) = (topic.name.as_str(), topic.count);
+        let checked = async {
+            require_manage(connection, name).await?;
+            existing_topic(&connection.user.client, name).await?;
+            if count <= 1 {
+                return Err(KafkaError::new(
+                    ResponseError::InvalidPartitions,
+                    "the topic already has one partition",
+                ));
+            }
+            tracing::warn!("topic {name} keeps its one partition, although a Kafka client asked for {count}");
+            Ok(())
+        };
+        let checked = checked.await;
+        let result = CreatePartitionsTopicResult::default().with_name(topic.name);
+        results
+            .push(result.with_error_code(checked.error_code()).with_error_message(checked.error_message()));
+    }
+    CreatePartitionsResponse::default().with_results(results)
 }
 
 pub(in crate::kafka) async fn delete_topics(
     connection: &Connection,
     request: DeleteTopicsRequest,
 ) -> DeleteTopicsResponse {
-    let mut results = Vec::new();
-    for name in request.topic_names {
+    let results = request.topic_names.into_iter().map(|name| async move {
         let deleted = delete_topic(connection, &name).await;
-        results.push(
-            DeletableTopicResult::default().with_name(Some(name)).with_error_code(deleted.error_code()),
-        );
-    }
-    DeleteTopicsResponse::default().with_responses(results)
+        DeletableTopicResult::default().with_name(Some(name)).with_error_code(deleted.error_code())
+    });
+    DeleteTopicsResponse::default().with_responses(join_all(results).await)
 }
 
 /// Deletes a topic and, as Kafka does, the offsets that Kafka's groups have committed for it.
@@ -232,8 +261,7 @@ async fn alter_config(
         return Err(unsupported());
     }
     require_manage(connection, name).await?;
-    let before = TopicConfig::load(kv, &existing_topic(client, name).await?).await?;
-    let mut config = before.clone();
+    let mut config = TopicConfig::load(kv, &existing_topic(client, name).await?).await?;
     for change in &resource.configs {
         let value = change.value.as_deref().filter(|_| change.config_operation == SET);
         if ![SET, RESET].contains(&change.config_operation) || !config.set(&change.name, value)? {
@@ -243,5 +271,5 @@ async fn alter_config(
     if validate_only {
         return Ok(());
     }
-    config.store_policy(kv, &client.set_topic_retention(name, config.retention()).await?, &before).await
+    config.store(kv, &client.set_topic_retention(name, config.retention()).await?).await
 }

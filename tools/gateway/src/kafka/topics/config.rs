@@ -1,66 +1,68 @@
 //! Kafka's configuration of a topic, as a view of the topic's retention.
 //!
-//! A topic with `cleanup.policy=compact` keeps all its records. Its retention cannot express that policy, so a key
-//! records it, together with the topic's id: the key of a deleted topic does not apply to a new one.
+//! A retention does not tell which settings have selected it. So a key holds them as they were given, together with the
+//! topic's id. They apply as long as they match the topic, which other clients may alter, or delete and create again.
 
 use kafka_protocol::ResponseError;
-use sequor_client::{KeyRange, Kv, TopicInfo, TopicRetention, protocol::limits::BATCH_BYTES_MAX};
+use sequor_client::{
+    KeyRange, Kv, TopicInfo, TopicRetention,
+    protocol::{TopicId, limits::BATCH_BYTES_MAX},
+};
+use serde::{Deserialize, Serialize};
 
 use crate::kafka::error::{KafkaError, Result};
 
-/// The prefix of the keys that hold the cleanup policies.
-const POLICY_PREFIX: &str = "streams/kafka/cleanup-policy/";
-const DELETE: &str = "delete";
-const COMPACT: &str = "compact";
-const COMPACT_AND_DELETE: &str = "compact,delete";
+/// The prefix of the keys that hold the settings.
+const KEY_PREFIX: &str = "streams/kafka/topic-config/";
+
+/// The values of `cleanup.policy`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum CleanupPolicy {
+    #[default]
+    Delete,
+    Compact,
+    CompactAndDelete,
+}
 
 /// The settings of a topic that sequor implements.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TopicConfig {
-    policy: &'static str,
+    policy: CleanupPolicy,
     /// `retention.ms` if it is set, where -1 means no limit.
     retention_ms: Option<i64>,
     /// `retention.bytes` if it is set, where -1 means no limit.
     retention_bytes: Option<i64>,
 }
 
-impl Default for TopicConfig {
-    fn default() -> Self {
-        Self { policy: DELETE, retention_ms: None, retention_bytes: None }
-    }
-}
-
 impl TopicConfig {
     pub(super) async fn load(kv: &Kv, topic: &TopicInfo) -> Result<Self> {
-        let stored = kv.get(format!("{POLICY_PREFIX}{}", topic.name)).await?.and_then(|item| item.value);
-        let is_stored = |policy: &&str| stored.as_deref() == Some(policy_value(topic, policy).as_bytes());
-        // `sequor topic alter` may have given a compacted topic a limit.
-        let applies = |policy: &&str| *policy != COMPACT || topic.retention == TopicRetention::FOREVER;
-        let policy =
-            [COMPACT, COMPACT_AND_DELETE].into_iter().find(is_stored).filter(applies).unwrap_or(DELETE);
-        let clamp = |limit: u64| i64::try_from(limit).unwrap_or(i64::MAX);
-        Ok(match topic.retention {
-            TopicRetention::Log => Self { policy, ..Self::default() },
-            TopicRetention::Own { age_ms, bytes } => Self {
-                policy,
-                retention_ms: Some(age_ms.map_or(-1, clamp)),
-                retention_bytes: bytes.map(clamp),
-            },
-        })
+        let stored = kv.get(format!("{KEY_PREFIX}{}", topic.name)).await?.and_then(|item| item.value);
+        let stored: Option<(TopicId, Self)> = stored.and_then(|value| postcard::from_bytes(&value).ok());
+        let current = stored.filter(|(id, config)| *id == topic.id && config.retention() == topic.retention);
+        Ok(current.map_or_else(|| Self::from_retention(topic.retention), |(_, config)| config))
     }
 
-    /// Stores the cleanup policy, unless it is that of `before`.
-    pub(super) async fn store_policy(&self, kv: &Kv, topic: &TopicInfo, before: &Self) -> Result<()> {
-        if self.policy != before.policy {
-            kv.put(format!("{POLICY_PREFIX}{}", topic.name), policy_value(topic, self.policy)).await?;
+    /// Stores the settings, unless they follow from the topic's retention.
+    pub(super) async fn store(&self, kv: &Kv, topic: &TopicInfo) -> Result<()> {
+        if *self == Self::from_retention(topic.retention) {
+            return Self::delete(kv, &topic.name).await;
         }
+        let value = postcard::to_stdvec(&(topic.id, self)).expect("the settings are serializable");
+        kv.put(format!("{KEY_PREFIX}{}", topic.name), value).await?;
         Ok(())
     }
 
-    /// Deletes the stored cleanup policy of a deleted topic.
+    /// Deletes the stored settings of a topic.
     pub(super) async fn delete(kv: &Kv, topic: &str) -> Result<()> {
-        kv.delete(KeyRange::one(format!("{POLICY_PREFIX}{topic}"))).await?;
+        kv.delete(KeyRange::one(format!("{KEY_PREFIX}{topic}"))).await?;
         Ok(())
+    }
+
+    fn from_retention(retention: TopicRetention) -> Self {
+        let clamp = |limit: u64| i64::try_from(limit).unwrap_or(i64::MAX);
+        let retention_ms =
+            if retention == TopicRetention::FOREVER { Some(-1) } else { retention.age_ms().map(clamp) };
+        Self { retention_ms, retention_bytes: retention.bytes().map(clamp), ..Self::default() }
     }
 
     /// Sets a value, or resets it if it is `None`. Returns `false` for a setting that has no effect in sequor.
@@ -80,10 +82,10 @@ impl TopicConfig {
             "retention.ms" => self.retention_ms = limit()?,
             "retention.bytes" => self.retention_bytes = limit()?,
             "cleanup.policy" => {
-                self.policy = match &*value.unwrap_or(DELETE).replace(' ', "") {
-                    DELETE => DELETE,
-                    COMPACT => COMPACT,
-                    COMPACT_AND_DELETE | "delete,compact" => COMPACT_AND_DELETE,
+                self.policy = match &*value.unwrap_or("delete").replace(' ', "") {
+                    "delete" => CleanupPolicy::Delete,
+                    "compact" => CleanupPolicy::Compact,
+                    "compact,delete" | "delete,compact" => CleanupPolicy::CompactAndDelete,
                     _ => return Err(invalid("`delete`, `compact` or both")),
                 };
             }
@@ -95,7 +97,7 @@ impl TopicConfig {
     pub(super) fn retention(&self) -> TopicRetention {
         let limit = |setting: Option<i64>| u64::try_from(setting?).ok();
         match (limit(self.retention_ms), limit(self.retention_bytes)) {
-            _ if self.policy == COMPACT => TopicRetention::FOREVER,
+            _ if self.policy == CleanupPolicy::Compact => TopicRetention::FOREVER,
             (None, None) if self.retention_ms.is_none() => TopicRetention::Log,
             (age_ms, bytes) => TopicRetention::Own { age_ms, bytes },
         }
@@ -104,18 +106,19 @@ impl TopicConfig {
     /// Returns the name and value of each setting, and whether it was set for this topic.
     pub(super) fn entries(&self) -> [(&'static str, String, bool); 5] {
         let limit = |name, setting: Option<i64>| (name, setting.unwrap_or(-1).to_string(), setting.is_some());
+        let policy = match self.policy {
+            CleanupPolicy::Delete => "delete",
+            CleanupPolicy::Compact => "compact",
+            CleanupPolicy::CompactAndDelete => "compact,delete",
+        };
         [
-            ("cleanup.policy", self.policy.to_owned(), self.policy != DELETE),
+            ("cleanup.policy", policy.to_owned(), self.policy != CleanupPolicy::Delete),
             limit("retention.ms", self.retention_ms),
             limit("retention.bytes", self.retention_bytes),
             ("max.message.bytes", BATCH_BYTES_MAX.to_string(), false),
             ("message.timestamp.type", "CreateTime".to_owned(), false),
         ]
     }
-}
-
-fn policy_value(topic: &TopicInfo, policy: &str) -> String {
-    format!("{} {policy}", topic.id.0)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::io::Read;
 use bytes::{Buf as _, Bytes};
 use kafka_protocol::ResponseError;
 
-use crate::kafka::error::{KafkaError, Result};
+use super::error::{KafkaError, Result};
 
 /// The start of a snappy stream in the framing of the Java library. Two version numbers of four bytes follow.
 const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";

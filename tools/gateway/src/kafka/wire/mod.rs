@@ -3,6 +3,7 @@
 
 mod compression;
 pub(super) mod consumer_protocol;
+pub(super) mod error;
 mod layout;
 pub(super) mod record_batch;
 pub(super) mod request;

@@ -25,8 +25,10 @@ use sequor_client::{
     },
 };
 
-use super::compression::decompress;
-use crate::kafka::error::{KafkaError, Result};
+use super::{
+    compression::decompress,
+    error::{KafkaError, Result},
+};
 
 /// How far a record's timestamp may be ahead of the clock, in milliseconds. Kafka 4 has the same default.
 pub(in crate::kafka) const TIMESTAMP_AHEAD_MS_MAX: i64 = 3_600_000;
@@ -259,7 +261,6 @@ fn put_bytes(out: &mut BytesMut, bytes: Option<&[u8]>) {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
     use sequor_client::protocol::{Epoch, ProducerId, Sequence, batch::Batch};
 
     use super::*;
@@ -301,16 +302,5 @@ mod tests {
         assert_eq!(from_kafka(flipped), Err(ResponseError::CorruptMessage));
         let future = Record::new("x").with_timestamp(TIMESTAMP_AHEAD_MS_MAX + 1);
         assert_eq!(from_kafka(to_kafka(&[future])), Err(ResponseError::InvalidTimestamp));
-    }
-
-    proptest! {
-        #[test]
-        fn a_changed_batch_is_rejected_or_has_all_its_records(at: prop::sample::Index, byte: u8) {
-            let mut batch = to_kafka(&samples());
-            *at.get_mut(&mut batch) = byte;
-            let checksum = crc32c::crc32c(&batch[CRC_END..]);
-            batch[CRC_END - 4..CRC_END].copy_from_slice(&checksum.to_be_bytes());
-            prop_assert!(from_kafka(batch).ok().is_none_or(|records| records.len() == samples().len()));
-        }
     }
 }

@@ -64,6 +64,9 @@ apis! {
         List(&Struct(&[Text, Fixed(6), List(&Struct(&[Fixed(4), INTEGERS])), List(&Struct(&[Text, Text]))])),
         Fixed(5),
     ];
+    CreatePartitions(CreatePartitionsRequest) 0..=3 [
+        List(&Struct(&[Text, Fixed(4), List(&Struct(&[INTEGERS]))])), Fixed(5),
+    ];
     DeleteTopics(DeleteTopicsRequest) 1..=3 [List(&Text), Fixed(4)];
     DeleteRecords(DeleteRecordsRequest) 0..=1 [List(&Struct(&[Text, List(&Struct(&[Fixed(12)]))])), Fixed(4)];
     DescribeConfigs(DescribeConfigsRequest) 1..=2 [List(&Struct(&[Fixed(1), Text, List(&Text)])), Fixed(1)];

@@ -1,0 +1,60 @@
+//! The fuzz target `kafka_request`. `tools/fuzz` compiles this file together with `wire/`.
+
+use bytes::{Bytes, BytesMut};
+use sequor_client::{
+    Offset,
+    protocol::{Epoch, ProducerId, Sequence, batch::Batch},
+};
+
+use super::wire::{consumer_protocol, record_batch, request};
+
+/// Decodes the input as a request, as a subscription, as an assignment, and as a record batch.
+pub(crate) fn check(data: &[u8]) {
+    let input = Bytes::copy_from_slice(data);
+    let _request = request::decode(input.clone());
+    let _embedded =
+        (consumer_protocol::decode_subscription(&input), consumer_protocol::decode_assignment(&input));
+    if let Some(stored) = sealed(data).and_then(store) {
+        let mut fetched = BytesMut::new();
+        record_batch::encode(&mut fetched, Offset(0), stored.records().borrowed().map_while(Result::ok));
+        assert_eq!(store(fetched.freeze()), Some(stored), "a consumer gets the records that were produced");
+    }
+}
+
+/// Corrects the length, the magic byte and the checksum of a batch, at which most inputs would stop.
+fn sealed(data: &[u8]) -> Option<Bytes> {
+    let checksum = crc32c::crc32c(data.get(21..)?).to_be_bytes();
+    Some(
+        [&data[..8], &(data.len() as u32 - 12).to_be_bytes(), &data[12..16], &[2], &checksum, &data[21..]]
+            .concat()
+            .into(),
+    )
+}
+
+fn store(batch: Bytes) -> Option<Batch> {
+    let (builder, _) = record_batch::decode(batch, "t".into(), 0).ok()?;
+    Some(
+        Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0)))
+            .expect("the brokers accept the batch"),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    #[test]
+    fn the_corpus_passes_with_any_one_byte_changed() {
+        let corpus =
+            fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus/kafka_request")).unwrap();
+        let inputs: Vec<_> = corpus.map(|file| fs::read(file.unwrap().path()).unwrap()).collect();
+        assert!(inputs.iter().any(|input| super::sealed(input).and_then(super::store).is_some()));
+        for input in inputs {
+            for (at, change) in (0..input.len()).flat_map(|at| [(at, 0), (at, 1), (at, 0x80)]) {
+                let mut changed = input.clone();
+                changed[at] ^= change;
+                super::check(&changed);
+            }
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! The error of a request, or of one of its partitions.
+
+use kafka_protocol::{ResponseError, protocol::StrBytes};
+
+pub(in crate::kafka) type Result<T, E = KafkaError> = std::result::Result<T, E>;
+
+/// An error code with its explanation. Many responses have no field for the explanation, so the gateway logs those that
+/// an operator has to act on.
+#[derive(Clone, Debug)]
+pub(in crate::kafka) struct KafkaError {
+    pub(in crate::kafka) code: ResponseError,
+    pub(in crate::kafka) message: String,
+}
+
+impl KafkaError {
+    pub(in crate::kafka) fn new(code: ResponseError, message: impl Into<String>) -> Self {
+        Self { code, message: message.into() }
+    }
+
+    /// Like [`KafkaError::new`], but also logs the explanation.
+    pub(in crate::kafka) fn logged(code: ResponseError, message: impl Into<String>) -> Self {
+        let error = Self::new(code, message);
+        tracing::warn!("rejected a Kafka request: {}", error.message.escape_debug());
+        error
+    }
+
+    /// Returns the error for any use of transactions. It is the only code that no client retries.
+    pub(in crate::kafka) fn no_transactions() -> Self {
+        let text = "sequor does not support Kafka transactions: remove `transactional.id`";
+        Self::logged(ResponseError::TransactionalIdAuthorizationFailed, text)
+    }
+
+    /// Returns an error that clients retry, for a request that has changed nothing.
+    pub(in crate::kafka) fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(ResponseError::NotLeaderOrFollower, message)
+    }
+
+    /// Replaces the codes about topics with those that clients expect from a group coordinator.
+    pub(in crate::kafka) fn for_group(self) -> Self {
+        let code = match self.code {
+            ResponseError::TopicAuthorizationFailed => ResponseError::GroupAuthorizationFailed,
+            ResponseError::NotLeaderOrFollower | ResponseError::RequestTimedOut => {
+                ResponseError::CoordinatorNotAvailable
+            }
+            other => other,
+        };
+        Self { code, ..self }
+    }
+}
+
+/// The error fields of a response.
+pub(in crate::kafka) trait ErrorFields {
+    /// Returns the error code, or 0 for a success.
+    fn error_code(&self) -> i16;
+    fn error_message(&self) -> Option<StrBytes>;
+}
+
+impl<T> ErrorFields for Result<T> {
+    fn error_code(&self) -> i16 {
+        self.as_ref().err().map_or(0, |error| error.code.code())
+    }
+
+    fn error_message(&self) -> Option<StrBytes> {
+        // A message may quote a client's input, and a string in a response is limited to 32 KiB.
+        self.as_ref().err().map(|error| error.message.chars().take(1000).collect::<String>().into())
+    }
+}
+
+impl From<ResponseError> for KafkaError {
+    fn from(code: ResponseError) -> Self {
+        Self::new(code, code.to_string())
+    }
+}
