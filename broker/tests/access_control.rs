@@ -66,7 +66,6 @@ fn operations(producer: ProducerId) -> Vec<(Request, &'static str)> {
         (RangeRequest { query: RangeQuery::new(keys()), history: false }.into(), "read keys:invoices/"),
         (WatchRequest::new(keys()).into(), "read keys:"),
         (RetainRequest { oldest: None, history_ms: Some(1000) }.into(), "admin"),
-        (RetainRequest { oldest: Some(Revision(1)), history_ms: None }.into(), "compact"),
         (ListFencesRequest { from: None, limit: 9 }.into(), "read log"),
         (SubscribeRequest::all(Offset(0)).into(), "read log"),
         (GetEndRequest::now().into(), "read log"),

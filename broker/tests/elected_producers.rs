@@ -110,7 +110,7 @@ fn ignored_invalid_record_ends_the_run_and_nothing_follows_it() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
         let failed = client.elected_producer("p").run(async |producer, _| {
-            for value in [vec![b'a'], vec![0; 1 << 20], vec![b'c']] {
+            for value in [vec![b'a'], vec![0; 2 << 20], vec![b'c']] {
                 let _ignored = producer.append_batch([Record::new(value)]).await;
             }
             Ok(())

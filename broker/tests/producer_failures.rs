@@ -15,7 +15,7 @@ use crate::{
 const SECOND: Duration = Duration::from_secs(1);
 
 fn oversized() -> Record {
-    Record::new(vec![0; 1 << 20])
+    Record::new(vec![0; 2 << 20])
 }
 
 #[test]

@@ -397,7 +397,7 @@ fn partial_last_line_is_rejected_from_a_pipe_and_accepted_from_a_file() {
     );
 
     // A skipped oversized line still counts in the reported line numbers.
-    let input = format!("x\n{}\ny\nz", "w".repeat(1 << 20));
+    let input = format!("x\n{}\ny\nz", "w".repeat(2 << 20));
     let (code, stderr) = run(&["--producer", "live", "--continue", "--skip-too-long"], &input);
     assert!(code == 1 && stderr.contains("line 2 of the input, which starts at byte 2"), "{stderr}");
     assert!(stderr.contains("The first 3 lines of this input are written"), "{stderr}");

@@ -393,7 +393,7 @@ fn invalid_commands_fail_clearly_and_the_cluster_keeps_serving() {
     let mut lines = Vec::new();
     assert_served_after("nothing", &cluster, &mut lines);
     let long = cluster.path("long.txt");
-    fs::write(&long, "x".repeat(1 << 20) + "\n").unwrap();
+    fs::write(&long, "x".repeat(2 << 20) + "\n").unwrap();
     let long = long.to_str().unwrap().to_owned();
     let name = "n".repeat(256);
     let cases: [(&str, &[&str], i32, &str); 6] = [
@@ -401,7 +401,7 @@ fn invalid_commands_fail_clearly_and_the_cluster_keeps_serving() {
             "a line over its limit",
             &["append", "--producer", "bad", &long],
             1,
-            "sequor: line 1 of the input, which starts at byte 0, is longer than 982912 bytes, the limit for one batch",
+            "sequor: line 1 of the input, which starts at byte 0, is longer than 1113984 bytes, the limit for one batch",
         ),
         (
             "an offset out of range",

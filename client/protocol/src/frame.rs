@@ -29,7 +29,9 @@ pub use super::frame_body::{
 };
 use super::{
     InvalidRequestPart, Rejection, RequestId,
-    limits::{BATCH_BYTES_MAX, BODY_BYTES_MAX, DELIVERY_BYTES_MAX, KV_BYTES_MAX, check_limit},
+    limits::{
+        BATCH_BYTES_MAX, BODY_BYTES_MAX, DELIVERY_BYTES_MAX, ENTRY_BYTES_MAX, KV_BYTES_MAX, check_limit,
+    },
     ops::{
         AppendRequest, BackupChunkRequest, CHANGES, DELIVERY, RESPONSE_BIT, RangeRequest, RpcDescriptor as _,
         TxnRequest,
@@ -213,9 +215,8 @@ pub fn coalesce(frames: impl Iterator<Item = Frame>) -> Vec<Bytes> {
 fn body_bytes_max(kind: u16) -> usize {
     match kind & !RESPONSE_BIT {
         _ if kind == CHANGES => KV_BYTES_MAX + BODY_BYTES_MAX,
-        TxnRequest::OPCODE | RangeRequest::OPCODE | BackupChunkRequest::OPCODE => {
-            KV_BYTES_MAX + BODY_BYTES_MAX
-        }
+        TxnRequest::OPCODE | RangeRequest::OPCODE => KV_BYTES_MAX + BODY_BYTES_MAX,
+        BackupChunkRequest::OPCODE => ENTRY_BYTES_MAX + BODY_BYTES_MAX,
         _ => BODY_BYTES_MAX,
     }
 }

@@ -220,7 +220,7 @@ impl fmt::Display for TxnResultJson<'_> {
             match self.topic_offsets.iter().map(u64::to_string).collect::<Vec<_>>().join(", ").as_str() {
                 "" => writeln!(f, "appended at offset {offset}")?,
                 in_topics => {
-                    writeln!(f, "appended at log offset {offset}, and at the topic offsets {in_topics}")?
+                    writeln!(f, "appended at log offset {offset}, and at the topic offsets {in_topics}")?;
                 }
             }
         }

@@ -217,8 +217,8 @@ mod tests {
     #[test]
     fn oversized_batch_is_rejected_with_its_size() {
         assert_eq!(batch(1024, 256).unwrap().count(), 1024);
-        let error = batch(4096, 256).unwrap_err().to_string();
-        assert!(error.starts_with("4,096 records of 256 bytes each do not fit"), "{error}");
-        assert!(batch(1, 1 << 20).is_err());
+        let error = batch(8192, 256).unwrap_err().to_string();
+        assert!(error.starts_with("8,192 records of 256 bytes each do not fit"), "{error}");
+        assert!(batch(1, 2 << 20).is_err());
     }
 }

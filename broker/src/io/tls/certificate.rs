@@ -45,8 +45,7 @@ mod tests {
             params.distinguished_name = DistinguishedName::new();
             params.distinguished_name.push(DnType::OrganizationName, "somebody");
             // A second name of the same kind would replace the first one.
-            let kinds =
-                [DnType::CommonName, DnType::CustomDnType(COMMON_NAME.arcs().map(u64::from).collect())];
+            let kinds = [DnType::CommonName, DnType::CustomDnType(vec![2, 5, 4, 3])];
             for (kind, name) in kinds.into_iter().zip(names) {
                 params.distinguished_name.push(kind, *name);
             }

@@ -39,7 +39,9 @@ pub(super) async fn handle(
         Request::SaslAuthenticate(_) => header.respond(
             &SaslAuthenticateResponse::default().with_error_code(ResponseError::IllegalSaslState.code()),
         ),
-        Request::InitProducerId(it) => header.respond(&produce::init_producer_id(&it)),
+        Request::InitProducerId(it) => {
+            header.respond(&produce::init_producer_id(&it, connection.user.client.wall_clock_ms()))
+        }
         Request::Produce(it) => produce::submit(connection, header, it).await.await,
         Request::Fetch(it) => header.respond(&fetch::fetch(connection, it).await),
         Request::ListOffsets(it) => header.respond(&list_offsets::list_offsets(connection, it).await),

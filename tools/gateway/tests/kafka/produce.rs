@@ -50,6 +50,18 @@ async fn batches_out_of_order_are_rejected_and_use_no_sequence_number() {
     assert_eq!(stored_values(&native, "t").await, ["a", "b", "c"]);
 }
 
+/// The Java client would otherwise renumber its first batch, although that may still be stored.
+#[tokio::test]
+async fn a_new_producer_is_not_prompted_to_start_another_epoch() {
+    let (_cluster, gateway, _) = start().await;
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    let id = kafka.call(4, &InitProducerIdRequest::default().with_transactional_id(None)).await.producer_id.0;
+    let response = kafka.call(8, &produce_request("t", &records((id, 0, 5), &["second"]))).await;
+    let partition = &response.responses[0].partition_responses[0];
+    assert_eq!(result(partition.error_code, ()), Err(UnknownProducerId));
+    assert_eq!(partition.log_start_offset, -1);
+}
+
 #[tokio::test]
 async fn a_newer_epoch_starts_at_zero_and_fences_the_older_one() {
     let (_cluster, gateway, native) = start().await;

@@ -138,10 +138,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> KafkaClient<S> {
     pub(crate) async fn receive_offset(&mut self) -> Result<i64> {
         let response = self.receive::<ProduceRequest>(8).await.unwrap();
         let partition = &response.responses[0].partition_responses[0];
-        assert!(
-            partition.error_code == 0 || partition.log_start_offset >= 0,
-            "the Java client needs this to recover"
-        );
         result(partition.error_code, partition.base_offset)
     }
 

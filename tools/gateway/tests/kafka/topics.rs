@@ -20,7 +20,8 @@ pub(super) async fn create(kafka: &mut KafkaClient, topic: &str, settings: &[(&s
     let setting = |&(name, value): &(&str, &str)| {
         CreatableTopicConfig::default().with_name(text(name)).with_value(Some(text(value)))
     };
-    let topic = CreatableTopic::default().with_name(name(topic)).with_num_partitions(25);
+    let topic =
+        CreatableTopic::default().with_name(name(topic)).with_num_partitions(25).with_replication_factor(3);
     let request = CreateTopicsRequest::default()
         .with_topics(vec![topic.with_configs(settings.iter().map(setting).collect())]);
     result(kafka.call(4, &request).await.topics[0].error_code, ())

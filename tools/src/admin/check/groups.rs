@@ -70,7 +70,7 @@ fn check_group(group_name: &str, all: &[GroupStatus], wait: Duration) -> Vec<Fin
         records(|it| it.lag.records, |it| it.lag.is_exact).filter(|_| missed.is_none())
     {
         if !has_members && waits >= wait {
-            let member = if crate::consumer::is_kafka_group(group) {
+            let member = if crate::consumer::is_kafka_group(&all[0].lag.group) {
                 "Kafka consumer"
             } else {
                 "`sequor consumer run`"

@@ -24,8 +24,9 @@ use crate::kafka::{
     user::Permissions,
 };
 
-/// The interval between a member's heartbeats. A member learns of a topic at its next heartbeat.
-const HEARTBEAT_INTERVAL_MS: i32 = 1000;
+/// The interval between a member's heartbeats. A member learns of a topic at its next heartbeat. librdkafka
+/// also uses it as the timeout of a heartbeat, so a shorter one would disconnect members on a busy machine.
+const HEARTBEAT_INTERVAL_MS: i32 = 3000;
 /// How long a member may stay connected without a heartbeat. Kafka's default is the same.
 const SESSION_TIMEOUT_MS: i32 = 45_000;
 /// The names of Kafka's assignors. With one partition for each topic, sequor uses the same one for both.

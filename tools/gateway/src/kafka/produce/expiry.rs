@@ -22,6 +22,22 @@ const SWEEP_INTERVAL_MS: i64 = 24 * 3_600_000;
 /// Interval between two checks whether a sweep is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
+/// Number of random bits in a producer id. The bits above them hold the hour in which it was assigned.
+const RANDOM_BITS: u32 = 51;
+const HOURS_PERIOD: i64 = 1 << (63 - RANDOM_BITS);
+const HOUR_MS: i64 = 3_600_000;
+
+/// Returns a new producer id.
+pub(super) fn new_producer_id(now_ms: i64) -> i64 {
+    ((now_ms / HOUR_MS).rem_euclid(HOURS_PERIOD) << RANDOM_BITS) | rand::random_range(0..1_i64 << RANDOM_BITS)
+}
+
+/// Returns whether a producer id is old enough for a sweep to have deleted it. The clocks may differ by an hour.
+pub(super) fn may_have_expired(producer_id: i64, now_ms: i64) -> bool {
+    let age_hours = (now_ms / HOUR_MS - (producer_id >> RANDOM_BITS)).rem_euclid(HOURS_PERIOD);
+    (SWEEP_INTERVAL_MS / HOUR_MS - 1..HOURS_PERIOD - 1).contains(&age_hours)
+}
+
 /// Sweeps whenever it is due. Never returns.
 pub(in crate::kafka) async fn run(client: &Client) {
     loop {
@@ -87,6 +103,14 @@ mod tests {
     use crate::kafka::{
         produce::idempotent::append_with_current_state, wire::record_batch::ProducerSequence,
     };
+
+    #[test]
+    fn a_producer_id_tells_whether_it_may_have_expired() {
+        let assigned_ms = 1_800_000_000_000;
+        let id = new_producer_id(assigned_ms);
+        let after = [-1, 0, 22, 24, 1000].map(|hours| may_have_expired(id, assigned_ms + hours * HOUR_MS));
+        assert_eq!((id >= 0, after), (true, [false, false, false, true, true]));
+    }
 
     #[tokio::test]
     async fn only_kafka_producers_that_were_idle_for_a_whole_interval_are_deleted() {

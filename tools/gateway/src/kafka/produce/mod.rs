@@ -25,13 +25,13 @@ use super::{
 /// An append that may have been submitted, and that completes when it is awaited.
 type PendingAppend<'a> = BoxFuture<'a, Result<AppendResponse>>;
 
-/// Assigns a producer id. It is random, so nothing is stored until the producer's first batch.
-pub(super) fn init_producer_id(request: &InitProducerIdRequest) -> InitProducerIdResponse {
+/// Assigns a producer id. Nothing is stored until the producer's first batch.
+pub(super) fn init_producer_id(request: &InitProducerIdRequest, now_ms: i64) -> InitProducerIdResponse {
     let response = InitProducerIdResponse::default();
     match request.transactional_id {
         Some(_) => response.with_error_code(KafkaError::no_transactions().code.code()),
-        // JavaScript's numbers have 53 bits.
-        None => response.with_producer_id(ProducerId(rand::random_range(0..1 << 53))),
+
+        None => response.with_producer_id(ProducerId(expiry::new_producer_id(now_ms))),
     }
 }
 
@@ -41,7 +41,7 @@ pub(super) async fn submit(
     header: RequestHeader,
     request: ProduceRequest,
 ) -> PendingResponse<'_> {
-    let acks = request.acks;
+    let (acks, now_ms) = (request.acks, connection.user.client.wall_clock_ms());
     let topics =
         request.topic_data.into_iter().map(|TopicProduceData { name, partition_data, .. }| async move {
             let mut partitions = Vec::new();
@@ -49,26 +49,32 @@ pub(super) async fn submit(
                 // Decompression takes CPU time, and a request can have thousands of batches.
                 tokio::task::consume_budget().await;
                 let index = partition.index;
+                // After `UnknownProducerId`, the Java client starts a new epoch only if the response has a log start offset.
+                // An expired producer needs that. But one whose first batch is still in flight would store that batch twice.
+                let producer_id = partition.records.as_deref().and_then(record_batch::producer_id);
+                let may_have_expired = producer_id.is_some_and(|id| expiry::may_have_expired(id, now_ms));
                 let append = submit_batch(connection, &name, partition, acks).await;
-                partitions.push((index, append.unwrap_or_else(|error| Box::pin(ready(Err(error))))));
+                partitions.push((
+                    index,
+                    may_have_expired,
+                    append.unwrap_or_else(|error| Box::pin(ready(Err(error)))),
+                ));
             }
             (name, partitions)
         });
     let topics = join_all(topics).await;
     Box::pin(async move {
         let topics = topics.into_iter().map(|(name, partitions)| async move {
-            let partitions = partitions.into_iter().map(|(index, append)| async move {
+            let partitions = partitions.into_iter().map(|(index, may_have_expired, append)| async move {
                 let result = append.await;
                 if let (0, Err(error)) = (acks, &result) {
                     tracing::warn!("lost a batch that a Kafka client sent with acks=0: {}", error.message);
                 }
-                // The first offset of the topic is not known here. But after `UnknownProducerId` with -1 for it, the Java
-                // client retries the same batch until it times out, instead of starting a new epoch.
                 let offset = result.as_ref().ok().and_then(|written| written.topic_offset);
                 PartitionProduceResponse::default()
                     .with_index(index)
                     .with_base_offset(offset.map_or(-1, |offset| offset.0 as i64))
-                    .with_log_start_offset(if result.is_ok() { -1 } else { 0 })
+                    .with_log_start_offset(if result.is_err() && may_have_expired { 0 } else { -1 })
                     .with_error_code(result.error_code())
                     .with_error_message(result.error_message())
             });

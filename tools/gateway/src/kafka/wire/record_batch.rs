@@ -38,6 +38,7 @@ const HEADER_BYTES: usize = 61;
 const LENGTH_END: usize = 12;
 /// The offset of the first byte that the CRC covers.
 const CRC_END: usize = 21;
+const PRODUCER_ID_OFFSET: usize = 43;
 const MAGIC: u8 = 2;
 const CODEC_MASK: i16 = 0x07;
 /// The attributes of a transactional batch and of a control batch.
@@ -63,6 +64,11 @@ pub(super) fn too_large() -> KafkaError {
 
 fn invalid(text: impl Into<String>) -> KafkaError {
     KafkaError::new(ResponseError::InvalidRecord, text)
+}
+
+/// Returns the producer id of a batch without validating the batch, or `None` if the batch has none.
+pub(in crate::kafka) fn producer_id(batch: &[u8]) -> Option<i64> {
+    batch.get(PRODUCER_ID_OFFSET..)?.try_get_i64().ok().filter(|id| *id >= 0)
 }
 
 /// Converts the batch that a client has sent to a topic. `now_ms` is the wall-clock time.
