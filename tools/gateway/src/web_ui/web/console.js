@@ -58,7 +58,7 @@ function showList(view, from = "") {
 /** Like `browse`, but also expands the section, which is collapsed on a phone. */
 function reveal(topic, start) {
   const section = byId("console-records").closest("section");
-  if (section.dataset.expanded === "false") section.querySelector(".toggle").click();
+  if (!byId("console-records").checkVisibility()) section.querySelector(".toggle").click();
   section.scrollIntoView({ block: "nearest" });
   browse(topic, start);
 }
