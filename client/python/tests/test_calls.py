@@ -108,7 +108,7 @@ def test_append_batch_is_atomic_and_returns_its_offsets(client, name):
         assert producer.append_batch(iter("bcd")) == range(first.result() + 1, first.result() + 4)
         assert not producer.append_batch([])
         with pytest.raises(sequor.NotWritten, match="only the first 1 of 2 records .* `extend`"):
-            producer.append_batch([bytes(512 << 10)] * 2)
+            producer.append_batch([bytes(600 << 10)] * 2)
         with pytest.raises(sequor.NotWritten, match="only the first 65536 of 65537"):
             producer.append_batch([""] * 65_537)
         producer.append("e")

@@ -61,7 +61,7 @@ INVALID_WRITES = {
     "type in append": (TypeError, lambda producer: producer.append(7)),
     "large record in extend": (sequor.NotWritten, lambda producer: producer.extend(["b", bytes(2 << 20)])),
     "failing iterator": (ValueError, lambda producer: producer.extend(str(int(text)) for text in "1x")),
-    "large batch": (sequor.NotWritten, lambda producer: producer.append_batch([bytes(512 << 10)] * 2)),
+    "large batch": (sequor.NotWritten, lambda producer: producer.append_batch([bytes(600 << 10)] * 2)),
 }
 
 
