@@ -185,7 +185,7 @@ pub(super) async fn append_with_current_state(
                 result => return Ok(result?),
             };
         let code = match rejection {
-            // Clients treat this code as a success without an offset. After any other, they would send the batch anew.
+            // Clients treat this code as a success without an offset. Any other code makes them resend the batch.
             Rejection::AlreadyCommitted { .. } => ResponseError::DuplicateSequenceNumber,
             _ if is_out_of_order(&rejection) => ResponseError::OutOfOrderSequenceNumber,
             _ if is_outdated(&rejection) => continue,

@@ -30,7 +30,6 @@ pub(super) fn init_producer_id(request: &InitProducerIdRequest, now_ms: i64) -> 
     let response = InitProducerIdResponse::default();
     match request.transactional_id {
         Some(_) => response.with_error_code(KafkaError::no_transactions().code.code()),
-
         None => response.with_producer_id(ProducerId(expiry::new_producer_id(now_ms))),
     }
 }
@@ -49,8 +48,9 @@ pub(super) async fn submit(
                 // Decompression takes CPU time, and a request can have thousands of batches.
                 tokio::task::consume_budget().await;
                 let index = partition.index;
-                // After `UnknownProducerId`, the Java client starts a new epoch only if the response has a log start offset.
-                // An expired producer needs that. But one whose first batch is still in flight would store that batch twice.
+                // After `UnknownProducerId`, the Java client starts a new epoch only if the response has a log start
+                // offset. An expired producer needs a new epoch. But a producer whose first batch is still in flight
+                // would store that batch twice.
                 let producer_id = partition.records.as_deref().and_then(record_batch::producer_id);
                 let may_have_expired = producer_id.is_some_and(|id| expiry::may_have_expired(id, now_ms));
                 let append = submit_batch(connection, &name, partition, acks).await;
