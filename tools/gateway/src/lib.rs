@@ -40,7 +40,7 @@ use server::{
     Protocol,
     auth::Authenticator,
     dispatch::Dispatcher,
-    per_principal_clients::UserHandleCache,
+    per_principal_clients::PerPrincipal,
     tls::{ReloadingAcceptor, TlsPaths},
     watch_limit::WATCHES_MAX,
 };
@@ -122,7 +122,8 @@ struct Cli {
     long_poll: Duration,
 
     /// Maximum number of watches per user, at most 15000. Lock and election waiters, observers and streams with live
-    /// readers count as watches, too. Requests beyond the limit are rejected.
+    /// readers count as watches, too. Requests beyond the limit are rejected. Kafka's consumers may follow as many
+    /// topics, and poll the others.
     #[arg(long, value_name = "N", default_value_t = WATCHES_MAX)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(WATCHES_MAX)))]
     max_watches: u16,
@@ -227,7 +228,8 @@ async fn run(cli: Cli) -> Result<(), CliError> {
     if let Some((listener, address)) = kafka_listener {
         let default = || advertised_host(address).parse().expect("it has a host and a port");
         let advertised = cli.kafka_advertise.unwrap_or_else(default);
-        let server = KafkaServer::start(&config, auth.clone(), advertised.clone(), timeline).await?;
+        let server =
+            KafkaServer::start(&config, auth.clone(), advertised.clone(), timeline, cli.max_watches).await?;
         listeners.push((listener, Protocol::Kafka(Arc::clone(kafka.insert(server)))));
         buffered_stdout::notice("sequor gateway", &format!("Kafka clients connect to {advertised}"));
     }
@@ -238,11 +240,10 @@ async fn run(cli: Cli) -> Result<(), CliError> {
     tokio::spawn(streams::lifecycle::expiry::run_cleanup(streams.clone()));
     let (long_poll, is_secure, body_memory) =
         (cli.long_poll, tls.is_some(), streams::body_memory_budget(false));
-    let callers = Arc::new(UserHandleCache::new(config, streams.clone()));
     let url = cli.advertise.unwrap_or_else(|| format!("{scheme}://{}", advertised_host(last)));
     let member = etcd::GatewayMember::join(client.clone(), timeline, url.clone()).await;
     let gateway = GatewayState {
-        user_handles: callers,
+        streams_by_principal: Arc::new(PerPrincipal::new(config)),
         writers,
         streams,
         long_poll_timeout: long_poll,

@@ -1,10 +1,8 @@
 //! The cluster as an etcd client sees it: each gateway is a member.
 //!
-//! Each gateway holds one slot of a shared lock, with its URL as the value. The gateway that has held its slot longest
-//! is reported as the etcd leader, as long as the brokers have a leader.
+//! The gateway that has been registered longest is reported as the etcd leader, as long as the brokers have a leader.
 
 use std::{
-    collections::BTreeSet,
     fmt::Write as _,
     sync::{
         Arc,
@@ -25,7 +23,7 @@ use sequor_client::{
     },
 };
 use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
@@ -37,18 +35,13 @@ use super::{
         MemberListResponse, StatusResponse,
     },
 };
-use crate::server::error_response::error_chain;
+use crate::server::registry::Registry;
 
-/// Name of the lock with which gateways register.
-const REGISTRATION_LOCK: &str = "streams/gateways";
-/// Number of slots of the [`REGISTRATION_LOCK`] lock, and thus the maximum number of gateways.
-const GATEWAYS_MAX: usize = 1000;
-/// TTL of a gateway's registration: how long a dead gateway stays in the member list.
-const REGISTRATION_TTL: Duration = Duration::from_secs(60);
+/// The TTL is how long a dead gateway stays in the member list.
+const REGISTRY: Registry =
+    Registry { role: "an etcd member", lock: "streams/gateways", ttl: Duration::from_secs(60) };
 /// Timeout for broker requests in calls that can also be served without the brokers.
 const BROKER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Backoff after the gateway failed to acquire its slot.
-const REGISTER_BACKOFF: Duration = Duration::from_secs(10);
 /// etcd's alarm type for a full disk.
 const NOSPACE: i32 = 1;
 
@@ -74,41 +67,14 @@ impl GatewayMember {
     pub(crate) async fn join(client: Client, timeline: u64, url: String) -> Arc<Self> {
         let (cluster, id) = (id_of(&timeline.to_le_bytes()), id_of(url.as_bytes()));
         let member = Arc::new(Self { client, url, cluster_id: cluster, id, term: AtomicU64::new(1) });
-        let (joined, has_joined) = tokio::sync::oneshot::channel();
-        tokio::spawn(Arc::clone(&member).stay_registered(joined));
         tokio::spawn(Arc::clone(&member).follow_term());
-        let _later = timeout(member.broker_timeout(), has_joined).await;
+        let joined = REGISTRY.join(member.client.clone(), member.url.clone());
+        let _later = timeout(member.broker_timeout(), joined).await;
         member
     }
 
     fn broker_timeout(&self) -> Duration {
         with_round_trips(&self.client, BROKER_TIMEOUT)
-    }
-
-    async fn stay_registered(self: Arc<Self>, joined: tokio::sync::oneshot::Sender<()>) {
-        let mut joined = Some(joined);
-        loop {
-            let slot = self
-                .client
-                .lock(REGISTRATION_LOCK)
-                .allow_reserved_name()
-                .slots(GATEWAYS_MAX)
-                .ttl(REGISTRATION_TTL)
-                .value(self.url.clone())
-                .acquire()
-                .await;
-            let is_first = joined.take().is_some();
-            match slot {
-                Ok(slot) => slot.lost().await,
-                Err(error) if is_first => {
-                    tracing::warn!(
-                        "cannot register this gateway, so other gateways will not list it as an etcd member: {}",
-                        error_chain(&error)
-                    );
-                }
-                Err(_) => sleep(REGISTER_BACKOFF).await,
-            }
-        }
     }
 
     async fn follow_term(self: Arc<Self>) {
@@ -125,15 +91,12 @@ impl GatewayMember {
 
     /// Returns the URLs of all gateways, oldest first. Without a leader, returns only this gateway's URL.
     async fn gateway_urls(&self) -> Vec<String> {
-        let holders = timeout(self.broker_timeout(), self.client.holders(REGISTRATION_LOCK))
-            .await
-            .ok()
-            .and_then(std::result::Result::ok);
-        let urls =
-            holders.into_iter().flatten().map(|holder| String::from_utf8_lossy(&holder.value).into_owned());
-        // A gateway that was killed and restarted holds two slots until the old one expires.
-        let mut seen = BTreeSet::new();
-        urls.chain([self.url.clone()]).filter(|url| seen.insert(url.clone())).collect()
+        let registered = timeout(self.broker_timeout(), REGISTRY.addresses(&self.client)).await;
+        let mut urls = registered.into_iter().flatten().next().unwrap_or_default();
+        if !urls.contains(&self.url) {
+            urls.push(self.url.clone());
+        }
+        urls
     }
 
     /// Returns the leader's status report, or that of any broker if the leader does not respond.

@@ -192,7 +192,7 @@ async fn caller_context(
             .ok_or_else(|| error(Code::Unauthenticated, "invalid auth token"))?,
         None => peer.certified_user(headers).ok_or_else(|| invalid("user name is empty"))?,
     };
-    let streams = Box::pin(gateway.user_handles.streams(&caller)).await.map_err(|_| no_leader())?;
+    let streams = Box::pin(gateway.for_caller(&caller)).await.map_err(|_| no_leader())?.streams;
     let (watches, user) = (streams.shared.watches.clone(), Arc::clone(&streams.shared.etcd));
     Ok(CallContext { kv: streams.kv().clone(), watches, user, ..own })
 }

@@ -25,7 +25,7 @@ use super::{
     KafkaServer, dispatch,
     error::{ErrorFields as _, KafkaError},
     fetch::OpenTails,
-    produce::{self, idempotent::ProducerCache},
+    produce::{self, failed_batches::FailedBatches, idempotent::ProducerCache},
     user::{Permissions, User},
     wire::request::{self, ProtocolError, Request, api_versions},
 };
@@ -77,6 +77,7 @@ pub(super) struct Connection {
     pub(super) host: IpAddr,
     pub(super) liveness: Liveness,
     pub(super) producers: ProducerCache,
+    pub(super) failed_batches: FailedBatches,
     pub(super) tails: OpenTails,
     /// One permit for each request that may be in flight.
     in_flight: Semaphore,
@@ -104,9 +105,11 @@ pub(crate) async fn serve_connection(
             None => Some(Arc::clone(&server.users.gateway)),
         };
         let Some(user) = user else { return Ok(()) };
-        let ((open, liveness), (producers, tails)) = (Liveness::channel(), Default::default());
+        let ((open, liveness), (producers, failed_batches, tails)) =
+            (Liveness::channel(), Default::default());
         let in_flight = Semaphore::new(IN_FLIGHT_MAX as usize);
-        let connection = Connection { server, user, host, liveness, producers, tails, in_flight };
+        let connection =
+            Connection { server, user, host, liveness, producers, failed_batches, tails, in_flight };
         let ((reader, writer), (queue, queued)) = (tokio::io::split(&mut socket), mpsc::unbounded_channel());
         // The writer finishes the queued requests after the client has left: with `acks=0`, it does not wait for them.
         let read = async {

@@ -18,6 +18,17 @@ pub(super) fn check_partition(index: i32) -> Result<()> {
     }
 }
 
+/// Returns the rule of `docs/kafka.md` that covers a missing one. The brokers would name one producer id, which is new in
+/// each run of a client, or a rule for groups that also allows reading the log.
+fn documented_rule(missing: String) -> String {
+    let first_segment = |prefix| missing.strip_prefix(prefix).and_then(|rest: &str| rest.split('/').next());
+    match (first_segment("append producer:kafka/"), first_segment("group kafka/")) {
+        (Some(user), _) => format!("append producer:kafka/{user}/*"),
+        (_, Some(group)) => format!("topic-group kafka/{group}"),
+        _ => missing,
+    }
+}
+
 impl From<Rejection> for KafkaError {
     fn from(rejection: Rejection) -> Self {
         let text = rejection.to_string();
@@ -33,7 +44,12 @@ impl From<Rejection> for KafkaError {
                 Self::new(ResponseError::MessageTooLarge, text)
             }
             Rejection::OffsetOutOfRange { .. } => Self::new(ResponseError::OffsetOutOfRange, text),
-            Rejection::PermissionDenied { .. } | Rejection::CannotImpersonateAdmin { .. } => {
+            Rejection::PermissionDenied { client, missing_rule } => {
+                let denied =
+                    Rejection::PermissionDenied { client, missing_rule: documented_rule(missing_rule) };
+                Self::logged(ResponseError::TopicAuthorizationFailed, denied.to_string())
+            }
+            Rejection::CannotImpersonateAdmin { .. } => {
                 Self::logged(ResponseError::TopicAuthorizationFailed, text)
             }
             Rejection::FencingTokenRequired { .. }

@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::BytesMut;
 use futures_util::future::join_all;
 use kafka_protocol::{
     ResponseError,
@@ -22,32 +21,42 @@ use kafka_protocol::{
     },
 };
 use rand::seq::SliceRandom as _;
-use sequor_client::{Client, Offset, Tail, TailBatch};
-use tokio::time::{Instant, sleep, sleep_until};
+use sequor_client::{Client, Offset, Tail, TailBatch, TailError};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    time::{Instant, sleep, sleep_until},
+};
 
 use super::{
     connection::Connection,
     error::{ErrorFields as _, Result, check_partition},
     topics::existing_bounds,
-    wire::record_batch,
+    user::User,
+    wire::record_encoder::RecordEncoder,
 };
 
 /// Maximum size of a response's records in bytes, apart from its first batch.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
+/// Typical number of bytes by which Kafka's encoding of a record is larger than sequor's.
+const RECORD_GROWTH_BYTES: usize = 8;
 /// Maximum time that a request waits for records.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Minimum time that a request waits for records that are known to exist.
 const BACKLOG_WAIT_MIN: Duration = Duration::from_millis(500);
 /// Maximum number of topics with a backlog that one request reads. Each tail can buffer several megabytes.
 const BACKLOG_TAILS_MAX: usize = 32;
+/// Maximum time that a request waits if it cannot follow all its topics, because the user has too many watches.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after which a tail that no request uses is closed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A position in a topic.
 #[derive(Debug)]
 struct Cursor {
-    /// `None` until the first read.
+    /// `None` until the first read, while other backlogs have their turn, and while the topic is polled.
     tail: Option<Tail>,
+    /// Counts the tail as one of the user's watches. Only a tail with a backlog can do without.
+    watch: Option<OwnedSemaphorePermit>,
     /// A batch that did not fit into the previous response.
     unsent: Option<TailBatch>,
     /// The offset of the next record to send.
@@ -66,6 +75,7 @@ impl Cursor {
         let next = next.ok_or(ResponseError::OffsetOutOfRange)?;
         Ok(Self {
             tail: None,
+            watch: None,
             unsent: None,
             next,
             first: bounds.first,
@@ -76,6 +86,13 @@ impl Cursor {
 
     fn has_backlog(&self) -> bool {
         self.next < self.end
+    }
+
+    /// Estimates from a sample how large a buffer has to be for the backlog, or for `room` bytes and one more record.
+    fn buffer_bytes(&self, sample: &TailBatch, room: usize) -> usize {
+        let record_bytes = sample.batch.bytes().len() / sample.batch.count() as usize + RECORD_GROWTH_BYTES;
+        let backlog = self.end.0.saturating_sub(self.next.0) as usize;
+        record_bytes.saturating_mul(backlog).min(room + record_bytes)
     }
 
     fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<Result<TailBatch>> {
@@ -117,13 +134,13 @@ struct PartitionRead<'a> {
     topic: &'a TopicName,
     request: &'a FetchPartition,
     cursor: Result<Cursor>,
-    records: BytesMut,
+    records: RecordEncoder,
 }
 
 impl PartitionRead<'_> {
     /// Returns whether the read has no records yet, although some are on their way.
     fn awaits_backlog(&self) -> bool {
-        self.records.is_empty() && self.cursor.as_ref().is_ok_and(|it| it.has_backlog() && it.tail.is_some())
+        self.records.len() == 0 && self.cursor.as_ref().is_ok_and(|it| it.has_backlog() && it.tail.is_some())
     }
 
     /// Adds the batches that have arrived, while the response's `total_bytes` stay within `limit`. The first batch of a
@@ -136,24 +153,22 @@ impl PartitionRead<'_> {
                 Poll::Ready(Ok(batch)) => batch,
                 Poll::Ready(Err(error)) => {
                     self.cursor = Err(error);
-                    self.records.clear();
+                    self.records = RecordEncoder::default();
                     return true;
                 }
                 Poll::Pending => return false,
             };
             let before = self.records.len();
             let room = limit.saturating_sub(*total_bytes).min(partition_limit.saturating_sub(before));
-            // Kafka's encoding has about the size of sequor's, so most batches that do not fit are not encoded.
-            if *total_bytes == 0 || batch.batch.bytes().len() <= room {
-                self.records.reserve(batch.batch.bytes().len() * 9 / 8);
-                record_batch::encode(&mut self.records, batch.first_offset, batch.borrowed_records());
+            if before == 0 {
+                self.records.reserve(cursor.buffer_bytes(&batch, room));
             }
-            let added = self.records.len() - before;
-            if *total_bytes > 0 && !(1..=room).contains(&added) {
-                self.records.truncate(before);
+            let max_bytes = if *total_bytes == 0 { usize::MAX } else { before + room };
+            if !self.records.extend(batch.first_offset, batch.borrowed_records(), max_bytes) {
                 cursor.unsent = Some(batch);
                 return true;
             }
+            let added = self.records.len() - before;
             (*total_bytes, cursor.next) = (*total_bytes + added, batch.end_offset());
         }
     }
@@ -172,13 +187,23 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> Fet
                 None => Cursor::at(client, topic, request.fetch_offset).await,
             }
         };
-        PartitionRead { topic, request, cursor: cursor.await, records: BytesMut::new() }
+        PartitionRead { topic, request, cursor: cursor.await, records: RecordEncoder::default() }
     });
     let mut reads = join_all(reads.collect::<Vec<_>>()).await;
-    open_tails(client, &mut reads).await;
+    open_tails(&connection.user, &mut reads).await;
 
-    let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(WAIT_MAX);
-    let (min_bytes, mut total_bytes) = (usize::try_from(request.min_bytes).unwrap_or(0), 0);
+    let (mut wait, mut min_bytes) = (
+        Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(WAIT_MAX),
+        usize::try_from(request.min_bytes).unwrap_or(0),
+    );
+    // This request will not get the records of a topic without a tail, so it must not wait for them.
+    for cursor in reads.iter().flat_map(|read| &read.cursor).filter(|cursor| cursor.tail.is_none()) {
+        wait = wait.min(POLL_INTERVAL);
+        if cursor.has_backlog() {
+            min_bytes = min_bytes.min(1);
+        }
+    }
+    let mut total_bytes = 0;
     let limit = usize::try_from(request.max_bytes).unwrap_or(0).min(RESPONSE_BYTES_MAX);
     let mut timer = pin!(sleep_until(started + wait));
     let mut backlog_timer = pin!(sleep_until(started + BACKLOG_WAIT_MIN));
@@ -200,21 +225,25 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> Fet
 }
 
 /// Opens the tails of a request. If too many topics have a backlog, it picks some of them at random, so that each gets
-/// its turn.
-async fn open_tails(client: &Client, reads: &mut [PartitionRead<'_>]) {
-    let has_backlog = |read: &&mut PartitionRead<'_>| read.cursor.as_ref().is_ok_and(Cursor::has_backlog);
-    let (mut behind, caught_up): (Vec<_>, Vec<_>) = reads.iter_mut().partition(has_backlog);
-    behind.shuffle(&mut rand::rng());
-
-    for deferred in behind.drain(BACKLOG_TAILS_MAX.min(behind.len())..) {
-        if let Ok(cursor) = &mut deferred.cursor {
-            (cursor.tail, cursor.unsent) = (None, None);
-        }
-    }
-    for read in behind.into_iter().chain(caught_up) {
-        if let Ok(cursor @ Cursor { tail: None, .. }) = &mut read.cursor {
-            match client.tail_topic(read.topic.as_str(), cursor.next).await {
+/// its turn. Beyond the user's limit of watches, a topic without a backlog gets no tail, and each request polls it.
+async fn open_tails(user: &User, reads: &mut [PartitionRead<'_>]) {
+    let (mut reads, mut backlogs) = (Vec::from_iter(reads), 0);
+    reads.shuffle(&mut rand::rng());
+    for read in reads {
+        let Ok(cursor) = &mut read.cursor else { continue };
+        let may_open = if cursor.has_backlog() {
+            backlogs += 1;
+            backlogs <= BACKLOG_TAILS_MAX
+        } else {
+            cursor.watch = cursor.watch.take().or_else(|| user.watches.try_acquire_many(1));
+            cursor.watch.is_some()
+        };
+        if !may_open {
+            (cursor.tail, cursor.watch, cursor.unsent) = (None, None, None);
+        } else if cursor.tail.is_none() {
+            match user.client.tail_topic(read.topic.as_str(), cursor.next).await {
                 Ok(tail) => cursor.tail = Some(tail),
+                Err(TailError::TooManySubscriptions(_)) => {}
                 Err(error) => read.cursor = Err(error.into()),
             }
         }
@@ -230,8 +259,11 @@ fn finish(connection: &Connection, read: PartitionRead<'_>) -> FetchableTopicRes
         .with_log_start_offset(first)
         .with_high_watermark(end)
         .with_last_stable_offset(end)
-        .with_records(Some(read.records.freeze()));
-    if let Ok(cursor) = read.cursor {
+        .with_records(Some(read.records.finish()));
+    // A polled topic needs a new cursor, which looks up its end offset again.
+    if let Ok(cursor) = read.cursor
+        && (cursor.tail.is_some() || cursor.has_backlog())
+    {
         connection.tails.lock().insert(read.topic.to_string(), Cursor { used_at: Instant::now(), ..cursor });
     }
     FetchableTopicResponse::default().with_topic(read.topic.clone()).with_partitions(vec![partition])

@@ -1,12 +1,14 @@
 //! The fuzz target `kafka_request`. `tools/fuzz` compiles this file together with `wire/`.
 
-use bytes::{Bytes, BytesMut};
+use std::iter::from_fn;
+
+use bytes::{Buf as _, Bytes};
 use sequor_client::{
     Offset,
     protocol::{Epoch, ProducerId, Sequence, batch::Batch},
 };
 
-use super::wire::{consumer_protocol, record_batch, request};
+use super::wire::{consumer_protocol, record_batch, record_encoder::RecordEncoder, request};
 
 /// Decodes the input as a request, as a subscription, as an assignment, and as a record batch.
 pub(crate) fn check(data: &[u8]) {
@@ -15,9 +17,11 @@ pub(crate) fn check(data: &[u8]) {
     let _embedded =
         (consumer_protocol::decode_subscription(&input), consumer_protocol::decode_assignment(&input));
     if let Some(stored) = sealed(data).and_then(store) {
-        let mut fetched = BytesMut::new();
-        record_batch::encode(&mut fetched, Offset(0), stored.records().borrowed().map_while(Result::ok));
-        assert_eq!(store(fetched.freeze()), Some(stored), "a consumer gets the records that were produced");
+        let mut encoder = RecordEncoder::default();
+        encoder.extend(Offset(0), stored.records().borrowed().map_while(Result::ok), usize::MAX);
+        let fetched = split_batches(encoder.finish()).map(|batch| store(batch).expect("the batch is valid"));
+        let fetched = fetched.flat_map(|batch| Vec::from_iter(batch.records()));
+        assert!(fetched.eq(stored.records()), "a consumer gets the records that were produced");
     }
 }
 
@@ -31,8 +35,15 @@ fn sealed(data: &[u8]) -> Option<Bytes> {
     )
 }
 
+fn split_batches(mut batches: Bytes) -> impl Iterator<Item = Bytes> {
+    from_fn(move || {
+        let length = batches.get(8..)?.try_get_u32().ok()?;
+        Some(batches.split_to(12 + length as usize))
+    })
+}
+
 fn store(batch: Bytes) -> Option<Batch> {
-    let (builder, _) = record_batch::decode(batch, "t".into(), 0).ok()?;
+    let builder = record_batch::decode(batch, "t".into(), 0).ok()?;
     Some(
         Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0)))
             .expect("the brokers accept the batch"),

@@ -1,27 +1,22 @@
 //! The gateways as Kafka clients see them: each is a broker.
 //!
-//! A gateway holds one slot of a shared lock, with its address as the value. Rendezvous hashing over the holders picks
-//! the leader of each topic and the coordinator of each group. Neither choice matters for safety: any gateway serves
-//! any topic, and a group's state changes only by compare-and-set.
+//! Rendezvous hashing over the registered gateways picks the leader of each topic and the coordinator of each group.
+//! Neither choice matters for safety: any gateway serves any topic, and a group's state changes only by
+//! compare-and-set.
 
 use std::{collections::BTreeSet, fmt, str::FromStr, time::Duration};
 
 use kafka_protocol::messages::BrokerId;
-use sequor_client::{
-    Client, KeyRange, KvError, Lock, LockError, WatchEvent, WatchRequest, reserved_keys::reserved_prefix,
-};
+use sequor_client::{Client, KvError, WatchEvent, WatchRequest};
 use tokio::{sync::watch, time::sleep};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::server::error_response::error_chain;
+use crate::server::{error_response::error_chain, registry::Registry};
 
-/// Name of the lock with which gateways register.
-const REGISTRATION_LOCK: &str = "streams/kafka/gateways";
-/// Number of slots of that lock.
-const GATEWAYS_MAX: usize = 1000;
-/// TTL of a registration: how long clients are still directed to a dead gateway.
-const REGISTRATION_TTL: Duration = Duration::from_secs(3);
-/// Backoff after a failure to register, or to read the registrations.
+/// The TTL is how long clients are still directed to a dead gateway.
+const REGISTRY: Registry =
+    Registry { role: "a Kafka broker", lock: "streams/kafka/gateways", ttl: Duration::from_secs(3) };
+/// Backoff after a failure to read the registrations.
 const BACKOFF: Duration = Duration::from_secs(1);
 
 /// The address at which Kafka clients reach a gateway.
@@ -70,13 +65,7 @@ impl Gateways {
     /// Registers this gateway and reads the others. After a failure, it serves alone until a retry succeeds.
     pub(super) async fn join(client: &Client, own: AdvertisedAddress) -> Self {
         let gateways = Self { live: watch::Sender::new([own.clone()].into()), own };
-        let slot = register(client, &gateways.own).await.inspect_err(|error| {
-            let error = error_chain(error);
-            tracing::warn!(
-                "cannot register this gateway, so others will not list it as a Kafka broker: {error}"
-            );
-        });
-        tokio::spawn(stay_registered(client.clone(), gateways.own.clone(), slot.ok()));
+        REGISTRY.join(client.clone(), gateways.own.to_string()).await;
         let _retried_later = gateways.refresh(client).await;
         gateways
     }
@@ -91,8 +80,7 @@ impl Gateways {
     }
 
     async fn watch_registrations(&self, client: &Client) -> Result<std::convert::Infallible, KvError> {
-        let slots = KeyRange::prefix(reserved_prefix("lock", REGISTRATION_LOCK));
-        let mut watcher = client.kv().watch(WatchRequest::new(slots).with_snapshot()).await?;
+        let mut watcher = client.kv().watch(WatchRequest::new(REGISTRY.keys()).with_snapshot()).await?;
         loop {
             if !matches!(watcher.recv().await?, WatchEvent::Progress(_)) {
                 self.refresh(client).await?;
@@ -101,8 +89,7 @@ impl Gateways {
     }
 
     async fn refresh(&self, client: &Client) -> Result<(), KvError> {
-        let holders = client.holders(REGISTRATION_LOCK).await?;
-        let registered = holders.iter().filter_map(|holder| str::from_utf8(&holder.value).ok()?.parse().ok());
+        let registered = REGISTRY.addresses(client).await?.into_iter().filter_map(|it| it.parse().ok());
         self.live.send_replace(registered.chain([self.own.clone()]).collect());
         Ok(())
     }
@@ -123,19 +110,4 @@ pub(super) fn responsible_for<'a>(
         xxh3_64_with_seed(&it.port.to_le_bytes(), xxh3_64_with_seed(it.host.as_bytes(), name_hash))
     };
     live.iter().max_by_key(weight).expect("the set includes this gateway")
-}
-
-async fn register(client: &Client, own: &AdvertisedAddress) -> Result<Lock, LockError> {
-    let slot = client.lock(REGISTRATION_LOCK).allow_reserved_name().slots(GATEWAYS_MAX);
-    slot.ttl(REGISTRATION_TTL).value(own.to_string()).acquire().await
-}
-
-async fn stay_registered(client: Client, own: AdvertisedAddress, mut slot: Option<Lock>) {
-    loop {
-        match slot {
-            Some(slot) => slot.lost().await,
-            None => sleep(BACKOFF).await,
-        }
-        slot = register(&client, &own).await.ok();
-    }
 }

@@ -59,13 +59,14 @@ impl KafkaServer {
         auth: Authenticator,
         address: AdvertisedAddress,
         timeline: u64,
+        watches_max: u16,
     ) -> Result<Arc<Self>, ConnectError> {
         let request_timeout = config.request_timeout.min(REQUEST_TIMEOUT);
         let client = Client::connect(&Config { request_timeout, ..config.clone() }).await?;
         let gateways = Arc::new(Gateways::join(&client, address).await);
         let coordinator = Coordinator::new(client.kv(), Arc::clone(&gateways));
-        let server =
-            Arc::new(Self { auth, users: Users::new(client.clone()), gateways, coordinator, timeline });
+        let users = Users::new(client.clone(), watches_max);
+        let server = Arc::new(Self { auth, users, gateways, coordinator, timeline });
         let shared = Arc::clone(&server);
         tokio::spawn(async move {
             tokio::join!(

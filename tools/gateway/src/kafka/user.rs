@@ -3,21 +3,20 @@
 //! The brokers enforce a user's ACL for records and committed offsets, because those go through the user's own client.
 //! The gateway enforces it for what it does with its own client: listing topics, and coordinating groups.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
 use sequor_client::{
-    Client, Config, KeyRange, Kv, RangeQuery,
+    Client, KeyRange, Kv, RangeQuery,
     protocol::{ACL_PREFIX, AclPermission, AclRule, TopicAccess},
 };
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::Semaphore;
 
 use super::error::{KafkaError, Result};
 use crate::{
-    log::anonymous_sessions::SessionPool, server::error_response::error_chain, streams::BODIES_KIB_PER_USER,
+    log::anonymous_sessions::SessionPool,
+    server::{error_response::error_chain, per_principal_clients::PerPrincipal, watch_limit::WatchLimit},
+    streams::BODIES_KIB_PER_USER,
 };
 
 /// Maximum number of large requests that are received concurrently for one user.
@@ -36,10 +35,12 @@ pub(super) struct User {
     pub(super) memory: Arc<Semaphore>,
     /// One permit for each large request that is being received.
     pub(super) large_requests: Semaphore,
+    /// Counts the tails that wait for new records.
+    pub(super) watches: WatchLimit,
 }
 
 impl User {
-    fn new(name: Option<Arc<str>>, client: Client) -> Arc<Self> {
+    fn new(name: Option<Arc<str>>, client: Client, watches_max: u16) -> Arc<Self> {
         let memory = Arc::new(Semaphore::new(BODIES_KIB_PER_USER));
         Arc::new(Self {
             name,
@@ -48,38 +49,33 @@ impl User {
             sessions: SessionPool::default(),
             memory,
             large_requests: Semaphore::new(LARGE_REQUESTS_MAX),
+            watches: WatchLimit::new(watches_max),
         })
     }
 }
-
-/// A user whose client connects on first use.
-type LazyUser = OnceCell<Arc<User>>;
 
 /// The users that have authenticated, and the gateway itself.
 #[derive(Debug)]
 pub(super) struct Users {
     pub(super) gateway: Arc<User>,
-    by_name: Mutex<HashMap<Arc<str>, Arc<LazyUser>>>,
+    by_name: PerPrincipal<Arc<User>>,
 }
 
 impl Users {
-    pub(super) fn new(client: Client) -> Self {
-        Self { gateway: User::new(None, client), by_name: Mutex::default() }
+    pub(super) fn new(client: Client, watches_max: u16) -> Self {
+        Self {
+            by_name: PerPrincipal::new(client.config().clone()),
+            gateway: User::new(None, client, watches_max),
+        }
     }
 
     /// Returns the user with this name. The first call connects to the brokers.
     pub(super) async fn get(&self, name: Arc<str>) -> Result<Arc<User>> {
-        let user = {
-            let mut by_name = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
-            Arc::clone(by_name.entry(Arc::clone(&name)).or_default())
-        };
-        let connect = async || {
-            let config =
-                Config { impersonates: Some(name.to_string()), ..self.gateway.client.config().clone() };
-            let client = Client::connect(&config).await;
-            Ok(User::new(Some(name), client.map_err(|error| KafkaError::unavailable(error_chain(&error)))?))
-        };
-        user.get_or_try_init(connect).await.cloned()
+        let user = self
+            .by_name
+            .get(&name, |client| User::new(Some(Arc::clone(&name)), client, self.gateway.watches.max))
+            .await;
+        user.map_err(|error| KafkaError::unavailable(error_chain(&error)))
     }
 
     /// Reads the current permissions of a user.
@@ -124,10 +120,14 @@ impl Permissions {
     /// Returns `TopicAuthorizationFailed` unless the user may describe the topic.
     pub(super) fn require_describe(&self, topic: &str) -> Result<()> {
         if self.can_describe(topic) {
-            Ok(())
-        } else {
-            self.require(&AclRule::Topic(TopicAccess::Read, topic.into()))
+            return Ok(());
         }
+        let user = &self.user;
+        let text = format!(
+            "{user} has no ACL rule for the topic {topic}: run `sequor access grant {user} 'read topic:{topic}'` \
+ for a consumer, or grant `append topic:{topic}` to a producer"
+        );
+        Err(KafkaError::logged(ResponseError::TopicAuthorizationFailed, text))
     }
 
     /// Returns `TopicAuthorizationFailed` unless the user's rules imply this one.

@@ -4,6 +4,7 @@ pub(crate) mod auth;
 pub(crate) mod dispatch;
 pub(crate) mod error_response;
 pub(crate) mod per_principal_clients;
+pub(crate) mod registry;
 pub(crate) mod response;
 pub(crate) mod tls;
 pub(crate) mod watch_limit;
@@ -63,6 +64,10 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff after `accept` fails, for example because too many files are open.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
+/// What to check after a failed TLS handshake.
+const TLS_ADVICE: &str = "Check that the client uses TLS, that it trusts the gateway's certificate, and that its own \
+                          certificate, if any, is X.509 version 3 and signed by --tls-client-ca";
+
 /// The protocol that a listener serves.
 #[derive(Clone, Debug)]
 pub(crate) enum Protocol {
@@ -115,6 +120,10 @@ pub(crate) async fn serve(
                 None => (None, Box::new(socket)),
                 Some(tls) => match timeout(HANDSHAKE_TIMEOUT, tls.accept(socket)).await {
                     Ok(Ok(socket)) => (tls::certified_user(socket.get_ref().1), Box::new(socket)),
+                    Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+                        return tracing::warn!("the TLS handshake with {peer} failed: {error}. {TLS_ADVICE}");
+                    }
+                    // Health checks connect and leave.
                     _ => return,
                 },
             };

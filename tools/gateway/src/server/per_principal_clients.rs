@@ -8,53 +8,41 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use sequor_client::{Client, Config};
+use sequor_client::{Client, Config, ConnectError};
 use tokio::sync::OnceCell;
 
-use crate::{
-    server::error_response::{HttpError, error_chain},
-    streams::StreamStore,
-};
-
-/// The principal that a request's bearer token belongs to.
+/// The principal that a bearer token or a client certificate belongs to.
 #[derive(Clone, Debug)]
 pub(crate) struct AuthenticatedUser(pub(crate) Arc<str>);
 
-/// A cache of [`StreamStore`] handles, one for each authenticated principal, with that principal's permissions.
+/// A value for each authenticated principal, which is built around a client with that principal's permissions.
 #[derive(Debug)]
-pub(crate) struct UserHandleCache {
+pub(crate) struct PerPrincipal<T> {
+    /// The configuration of the gateway's own client.
     config: Config,
-    gateway_store: StreamStore,
-    /// The handle of each principal. Has at most one entry for each name in the token file.
-    by_name: Mutex<HashMap<Arc<str>, Arc<OnceCell<StreamStore>>>>,
+    /// Has at most one entry for each name in the token file, and in the certificates that clients have presented.
+    by_name: Mutex<HashMap<Arc<str>, Arc<OnceCell<T>>>>,
 }
 
-impl UserHandleCache {
-    /// Creates an empty cache. `own` and `config` are the gateway's own handle and client configuration.
-    pub(crate) fn new(config: Config, own: StreamStore) -> Self {
-        Self { config, gateway_store: own, by_name: Mutex::default() }
+impl<T: Clone> PerPrincipal<T> {
+    pub(crate) fn new(config: Config) -> Self {
+        Self { config, by_name: Mutex::default() }
     }
 
-    pub(crate) async fn streams(
+    /// Returns the value of a principal. The first successful call connects to the brokers, and calls `build`.
+    pub(crate) async fn get(
         &self,
-        AuthenticatedUser(name): &AuthenticatedUser,
-    ) -> Result<StreamStore, HttpError> {
-        let known = {
-            let mut known = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
-            Arc::clone(known.entry(Arc::clone(name)).or_default())
+        name: &Arc<str>,
+        build: impl FnOnce(Client) -> T,
+    ) -> Result<T, ConnectError> {
+        let value = {
+            let mut by_name = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+            Arc::clone(by_name.entry(Arc::clone(name)).or_default())
         };
         let connect = async || {
             let config = Config { impersonates: Some(name.to_string()), ..self.config.clone() };
-            let client = Client::connect(&config).await.map_err(|error| {
-                HttpError::unavailable(format!(
-                    "nothing was done: the cluster cannot be reached: {}",
-                    error_chain(&error)
-                ))
-            })?;
-            let caller = (Arc::clone(name), self.gateway_store.clone());
-            let own = &self.gateway_store.shared;
-            Ok(StreamStore::new(client, own.timeline, own.watches.max, Some(caller)))
+            Client::connect(&config).await.map(build)
         };
-        known.get_or_try_init(connect).await.cloned()
+        value.get_or_try_init(connect).await.cloned()
     }
 }

@@ -27,8 +27,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     log::{self, RecordKeySource},
     server::{
-        error_response::HttpError,
-        per_principal_clients::{AuthenticatedUser, UserHandleCache},
+        error_response::{HttpError, error_chain},
+        per_principal_clients::{AuthenticatedUser, PerPrincipal},
         response::ResponseBuilder,
     },
     streams::{
@@ -73,7 +73,7 @@ const UP_TO_DATE: &str = "stream-up-to-date";
 /// State shared by the HTTP handlers.
 #[derive(Clone, Debug)]
 pub(crate) struct GatewayState {
-    pub(crate) user_handles: Arc<UserHandleCache>,
+    pub(crate) streams_by_principal: Arc<PerPrincipal<StreamStore>>,
     pub(crate) writers: StreamWriters,
     /// The streams, accessed with the caller's permissions.
     pub(crate) streams: StreamStore,
@@ -101,8 +101,24 @@ impl FromRequestParts<Self> for GatewayState {
 
 impl GatewayState {
     /// Returns a copy of the gateway state that uses the caller's permissions.
-    pub(crate) async fn for_caller(&self, caller: &AuthenticatedUser) -> Result<Self, HttpError> {
-        Ok(Self { streams: self.user_handles.streams(caller).await?, ..self.clone() })
+    pub(crate) async fn for_caller(
+        &self,
+        AuthenticatedUser(name): &AuthenticatedUser,
+    ) -> Result<Self, HttpError> {
+        let own = &self.streams.shared;
+        let build = |client| {
+            StreamStore::new(
+                client,
+                own.timeline,
+                own.watches.max,
+                Some((Arc::clone(name), self.streams.clone())),
+            )
+        };
+        let streams = self.streams_by_principal.get(name, build).await.map_err(|error| {
+            let error = error_chain(&error);
+            HttpError::unavailable(format!("nothing was done: the cluster cannot be reached: {error}"))
+        })?;
+        Ok(Self { streams, ..self.clone() })
     }
 
     pub(crate) async fn stream(&self, request: Request) -> Response {

@@ -4,7 +4,7 @@ use kafka_protocol::{
     ResponseError::*,
     messages::{MetadataRequest, SaslAuthenticateRequest, SaslHandshakeRequest},
 };
-use sequor_broker::testing::Cluster;
+use sequor_broker::{setup::CertificateValidity, testing::Cluster};
 use sequor_client::TopicRetention;
 
 use super::{
@@ -45,7 +45,11 @@ async fn a_client_needs_its_own_token() {
 #[tokio::test]
 async fn each_request_needs_the_documented_rules() {
     let cluster = Cluster::start(1).await.unwrap();
-    let (gateway, _, admin) = start_with_tokens(&cluster, TOKENS, &KAFKA_LISTEN).await;
+    let context = cluster.dir().add_client("gateway", CertificateValidity::default()).unwrap();
+    let args = [&KAFKA_LISTEN[..], &["--context", context.to_str().unwrap()]].concat();
+    let (gateway, _, admin) = start_with_tokens(&cluster, TOKENS, &args).await;
+    admin.allow("gateway", &rules("impersonate shop, write keys:streams/, lock streams/*")).await.unwrap();
+    admin.allow("gateway", &rules("read state, topic-group kafka/*, append producer:kafka/*")).await.unwrap();
     admin.create_topic("secret", TopicRetention::Log).await.unwrap();
     let grant = async |text| admin.allow("shop", &rules(text)).await.unwrap();
     let kafka = &mut log_in(&gateway, "shop", "0123456789abcdef0123").await.unwrap();
@@ -55,7 +59,9 @@ async fn each_request_needs_the_documented_rules() {
     grant("append topic:orders").await;
     assert_eq!(look_up(kafka, "orders", true).await, Ok(1));
     assert_eq!(kafka.produce("orders", ANONYMOUS, &["a"]).await, Ok(0));
-    assert_eq!(kafka.produce("orders", (9, 0, 0), &["b"]).await, Err(TopicAuthorizationFailed));
+    let denied = kafka.call(8, &produce_request("orders", &records((9, 0, 0), &["b"]))).await;
+    let advice = denied.responses[0].partition_responses[0].error_message.clone().unwrap();
+    assert!(advice.contains("sequor access grant shop 'append producer:kafka/shop/*'"), "{advice}");
     grant("append producer:kafka/shop/*").await;
     assert_eq!(kafka.produce("orders", (9, 0, 0), &["b"]).await, Ok(1));
     assert_eq!(kafka.produce("secret", (9, 0, 0), &["b"]).await, Err(TopicAuthorizationFailed));
@@ -71,6 +77,12 @@ async fn each_request_needs_the_documented_rules() {
     assert_eq!(kafka.commit("billing", ("", -1), 1).await, Ok(()));
     assert!(Member::join(kafka, "billing").await.is_ok());
     assert_eq!(Member::join(kafka, "billing/other").await.err(), Some(GroupAuthorizationFailed));
+
+    admin.allow("gateway", &rules("impersonate ops")).await.unwrap();
+    admin.allow("ops", &rules("read state")).await.unwrap();
+    let monitor = &mut log_in(&gateway, "ops", "fedcba9876543210fedc").await.unwrap();
+    assert_eq!(monitor.committed("billing").await, Ok((1, String::new())));
+    assert_eq!(monitor.commit("billing", ("", -1), 0).await, Err(GroupAuthorizationFailed));
 
     assert_eq!(delete(kafka, "orders").await, Err(TopicAuthorizationFailed));
     assert_eq!(create(kafka, "new", &[]).await, Err(TopicAuthorizationFailed));

@@ -9,9 +9,11 @@ use kafka_protocol::{
         list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
     },
 };
+use sequor_broker::testing::Cluster;
 use sequor_client::{Offset, Record, TopicRetention, UnprocessedPolicy};
 
 use super::test_client::*;
+use crate::gateway_harness::Gateway;
 
 #[tokio::test]
 async fn kafka_clients_and_native_clients_read_each_others_records() {
@@ -63,6 +65,36 @@ async fn a_reader_of_many_topics_gets_each_record_once_in_small_responses() {
             }
         }
         assert!(bytes <= 1000);
+    }
+}
+
+#[tokio::test]
+async fn a_request_does_not_wait_for_the_bytes_of_backlogs_that_it_does_not_read() {
+    let (_cluster, gateway, _) = start().await;
+    let (mut kafka, topics) =
+        (KafkaClient::connect(&gateway).await, Vec::from_iter((0..40).map(|it| format!("t{it}"))));
+    for topic in &topics {
+        kafka.produce(topic, ANONYMOUS, &[&"x".repeat(1000)]).await.unwrap();
+    }
+    let positions = Vec::from_iter(topics.iter().map(|topic| (topic.as_str(), 0)));
+    let request = fetch_request(&positions, 1 << 20).with_min_bytes(40_000).with_max_wait_ms(i32::MAX);
+    assert_eq!(kafka.call(11, &request).await.responses.len(), topics.len());
+}
+
+#[tokio::test]
+async fn topics_beyond_the_limit_of_watches_are_polled() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let gateway = Gateway::start_with(&cluster, &[&KAFKA_LISTEN[..], &["--max-watches", "1"]].concat());
+    let (mut first, mut second) =
+        (KafkaClient::connect(&gateway).await, KafkaClient::connect(&gateway).await);
+    first.produce("t", ANONYMOUS, &["a"]).await.unwrap();
+    let at_end = fetch_request(&[("t", 1)], 1 << 20);
+    first.call(11, &at_end.clone().with_max_wait_ms(0)).await;
+    let polled = second.call(11, &at_end.with_max_wait_ms(i32::MAX)).await;
+    assert_eq!(polled.responses[0].partitions[0].error_code, 0);
+    first.produce("t", ANONYMOUS, &["b"]).await.unwrap();
+    for kafka in [&mut second, &mut first] {
+        assert_eq!(kafka.fetch("t", 1).await.unwrap()[0].offset, 1);
     }
 }
 

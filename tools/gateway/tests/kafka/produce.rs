@@ -50,16 +50,40 @@ async fn batches_out_of_order_are_rejected_and_use_no_sequence_number() {
     assert_eq!(stored_values(&native, "t").await, ["a", "b", "c"]);
 }
 
-/// The Java client would otherwise renumber its first batch, although that may still be stored.
+/// The Java client starts a new epoch if the response has a log start offset.
 #[tokio::test]
-async fn a_new_producer_is_not_prompted_to_start_another_epoch() {
+async fn an_unknown_producer_is_prompted_to_start_a_new_epoch_only_when_it_retries() {
     let (_cluster, gateway, _) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
-    let id = kafka.call(4, &InitProducerIdRequest::default().with_transactional_id(None)).await.producer_id.0;
-    let response = kafka.call(8, &produce_request("t", &records((id, 0, 5), &["second"]))).await;
-    let partition = &response.responses[0].partition_responses[0];
-    assert_eq!(result(partition.error_code, ()), Err(UnknownProducerId));
-    assert_eq!(partition.log_start_offset, -1);
+    for (topic, sequence, log_start_offset) in [("t", 5, -1), ("t", 6, -1), ("other", 5, -1), ("t", 5, 0)] {
+        let response = kafka.call(8, &produce_request(topic, &records((9, 0, sequence), &["x"]))).await;
+        let partition = &response.responses[0].partition_responses[0];
+        assert_eq!(result(partition.error_code, ()), Err(UnknownProducerId));
+        assert_eq!(partition.log_start_offset, log_start_offset, "{topic} {sequence}");
+    }
+}
+
+#[tokio::test]
+async fn an_expired_producer_resumes_unless_an_earlier_batch_has_failed() {
+    let (_cluster, gateway, native) = start().await;
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    let new =
+        kafka.call(4, &InitProducerIdRequest::default().with_transactional_id(None)).await.producer_id.0;
+    // The highest 16 bits of an id count the hours.
+    let old = new - (48 << 47);
+    assert_eq!(kafka.produce("t", (new, 0, 5), &["new"]).await, Err(UnknownProducerId));
+    assert_eq!(kafka.produce("t", (old, 0, 0), &["a"]).await, Ok(0));
+    assert!(native.delete_producer(&format!("kafka/local/{old}/t")).await.unwrap());
+
+    assert_eq!(kafka.produce("t", (old, 0, 1), &[&"x".repeat(2 << 20)]).await, Err(MessageTooLarge));
+    assert_eq!(kafka.produce("t", (old, 0, 2), &["c"]).await, Err(UnknownProducerId));
+    for _attempt in 0..2 {
+        assert_eq!(kafka.produce("t", (old, 0, 1), &["b"]).await, Ok(1));
+        assert_eq!(kafka.produce("t", (old, 0, 2), &["c"]).await, Ok(2));
+        kafka = KafkaClient::connect(&gateway).await;
+    }
+    assert_eq!(kafka.produce("t", (old, 0, 0), &["forgotten"]).await, Err(OutOfOrderSequenceNumber));
+    assert_eq!(stored_values(&native, "t").await, ["a", "b", "c"]);
 }
 
 #[tokio::test]

@@ -103,8 +103,8 @@ async fn summarize(connection: &Connection, name: &str) -> Result<Option<GroupSu
         permissions.require(&id.acl_rule())?;
     }
     let (summary, _) = connection.server.coordinator.update(&id, |group| group.summary()).await?;
-    let exists =
-        !summary.members.is_empty() || !offset_store::read(&connection.user.kv, &id).await?.is_empty();
+    let exists = !summary.members.is_empty()
+        || !offset_store::read_offsets(&connection.user.kv, &id).await?.is_empty();
     Ok(exists.then_some(summary))
 }
 
@@ -127,7 +127,7 @@ async fn delete_group(connection: &Connection, name: &str) -> Result<()> {
     if !is_empty {
         return Err(ResponseError::NonEmptyGroup.into());
     }
-    if offset_store::read(kv, &id).await?.is_empty() {
+    if offset_store::read_offsets(kv, &id).await?.is_empty() {
         return Err(ResponseError::GroupIdNotFound.into());
     }
     let deletions = ["position", "state", "counted"].map(|kind| Op::delete(id.topic_keys(kind)));

@@ -24,19 +24,26 @@ impl CommittedOffset {
     }
 }
 
-/// Returns a group's offsets by topic.
-pub(super) async fn read(kv: &Kv, id: &GroupId) -> Result<BTreeMap<String, CommittedOffset>> {
-    let lags = async { Ok(kv.client().lags_within(id.topic_keys("position")).await?) };
-    let (lags, texts) = tokio::try_join!(lags, kv.all(RangeQuery::new(id.topic_keys("state"))))?;
-    let texts: HashMap<_, _> =
-        texts.page.items.into_iter().filter_map(|it| Some((it.key, it.value?))).collect();
+/// Returns a group's offsets by topic, without their metadata. The rule `read state` allows this.
+pub(super) async fn read_offsets(kv: &Kv, id: &GroupId) -> Result<BTreeMap<String, CommittedOffset>> {
+    let lags = kv.client().lags_within(id.topic_keys("position")).await?.into_iter();
     let committed = |lag: GroupLag| {
-        let topic = lag.group.filter.topic.clone()?;
-        let metadata =
-            texts.get(&id.metadata_key(&topic)).map(|text| String::from_utf8_lossy(text).into_owned());
-        Some((topic, CommittedOffset { lag, metadata: metadata.unwrap_or_default() }))
+        Some((lag.group.filter.topic.clone()?, CommittedOffset { lag, metadata: String::new() }))
     };
-    Ok(lags.into_iter().filter_map(committed).collect())
+    Ok(lags.filter_map(committed).collect())
+}
+
+/// Returns a group's offsets by topic, with their metadata.
+pub(super) async fn read(kv: &Kv, id: &GroupId) -> Result<BTreeMap<String, CommittedOffset>> {
+    let texts = async { Ok(kv.all(RangeQuery::new(id.topic_keys("state"))).await?.page.items) };
+    let (mut offsets, texts) = tokio::try_join!(read_offsets(kv, id), texts)?;
+    let texts: HashMap<_, _> = texts.into_iter().filter_map(|it| Some((it.key, it.value?))).collect();
+    for (topic, committed) in &mut offsets {
+        if let Some(text) = texts.get(&id.metadata_key(topic)) {
+            committed.metadata = String::from_utf8_lossy(text).into_owned();
+        }
+    }
+    Ok(offsets)
 }
 
 /// Returns the writes that replace the commit `before`: none if nothing changes. A negative offset removes the commit.

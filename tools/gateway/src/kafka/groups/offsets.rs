@@ -16,7 +16,7 @@ use sequor_client::{
     protocol::{AclRule, TopicAccess},
 };
 
-use super::{authorize, coordinator::is_unchanged, member::Caller, offset_store};
+use super::{authorize, coordinator::is_unchanged, group_id::GroupId, member::Caller, offset_store};
 use crate::kafka::{
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result, check_partition},
@@ -106,16 +106,21 @@ async fn commit_all(
     Err(ResponseError::CoordinatorLoadInProgress.into())
 }
 
-/// Any gateway serves this request, because it reads only the cluster.
+/// Any gateway serves this request, because it reads only the cluster. A user with only `read state` gets no metadata.
 pub(in crate::kafka) async fn fetch(
     connection: &Connection,
     request: OffsetFetchRequest,
 ) -> OffsetFetchResponse {
     let committed = async {
-        let (id, _) = authorize(connection, &request.group_id).await?;
-        offset_store::read(&connection.user.kv, &id).await.map_err(KafkaError::for_group)
+        let (id, permissions, kv) =
+            (GroupId::new(&request.group_id)?, connection.permissions().await?, &connection.user.kv);
+        if permissions.allows(&AclRule::ReadState) && !permissions.allows(&id.acl_rule()) {
+            return offset_store::read_offsets(kv, &id).await;
+        }
+        permissions.require(&id.acl_rule())?;
+        offset_store::read(kv, &id).await
     };
-    let committed = committed.await;
+    let committed = committed.await.map_err(KafkaError::for_group);
     let (error_code, committed) = (committed.error_code(), committed.unwrap_or_default());
     let wanted: Vec<_> = match request.topics {
         Some(topics) => topics.into_iter().map(|topic| (topic.name, topic.partition_indexes)).collect(),

@@ -12,7 +12,7 @@ use sequor_client::{
 };
 use tokio::time::sleep;
 
-use super::idempotent::{NAME_PREFIX, kafka_epoch_and_base};
+use super::idempotent::{EpochStart, NAME_PREFIX};
 use crate::server::error_response::error_chain;
 
 /// The key with the time and the end offset of the last sweep.
@@ -22,20 +22,22 @@ const SWEEP_INTERVAL_MS: i64 = 24 * 3_600_000;
 /// Interval between two checks whether a sweep is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Number of random bits in a producer id. The bits above them hold the hour in which it was assigned.
-const RANDOM_BITS: u32 = 51;
-const HOURS_PERIOD: i64 = 1 << (63 - RANDOM_BITS);
+/// Number of random bits in a producer id. The bits above them hold the hour in which it was assigned, and are never 0.
+const RANDOM_BITS: u32 = 47;
+const HOURS_PERIOD: i64 = (1 << (63 - RANDOM_BITS)) - 1;
 const HOUR_MS: i64 = 3_600_000;
 
 /// Returns a new producer id.
 pub(super) fn new_producer_id(now_ms: i64) -> i64 {
-    ((now_ms / HOUR_MS).rem_euclid(HOURS_PERIOD) << RANDOM_BITS) | rand::random_range(0..1_i64 << RANDOM_BITS)
+    let hour = 1 + (now_ms / HOUR_MS).rem_euclid(HOURS_PERIOD);
+    hour << RANDOM_BITS | rand::random_range(0..1_i64 << RANDOM_BITS)
 }
 
 /// Returns whether a producer id is old enough for a sweep to have deleted it. The clocks may differ by an hour.
 pub(super) fn may_have_expired(producer_id: i64, now_ms: i64) -> bool {
-    let age_hours = (now_ms / HOUR_MS - (producer_id >> RANDOM_BITS)).rem_euclid(HOURS_PERIOD);
-    (SWEEP_INTERVAL_MS / HOUR_MS - 1..HOURS_PERIOD - 1).contains(&age_hours)
+    let hour = producer_id >> RANDOM_BITS;
+    let age_hours = (1 + now_ms / HOUR_MS - hour).rem_euclid(HOURS_PERIOD);
+    hour > 0 && (SWEEP_INTERVAL_MS / HOUR_MS - 1..HOURS_PERIOD - 1).contains(&age_hours)
 }
 
 /// Sweeps whenever it is due. Never returns.
@@ -75,7 +77,7 @@ async fn sweep_if_due(client: &Client, now_ms: i64) -> Result<(), KvError> {
 async fn delete_idle(client: &Client, idle_before: Offset) -> Result<(), CallError> {
     let is_idle = |producer: &ProducerInfo| {
         producer.name.starts_with(NAME_PREFIX)
-            && kafka_epoch_and_base(producer).is_some()
+            && EpochStart::of(producer).is_some()
             && producer.batches.last().is_none_or(|newest| newest.offset < idle_before)
     };
     let mut next = Some(NAME_PREFIX.to_owned());
@@ -108,8 +110,9 @@ mod tests {
     fn a_producer_id_tells_whether_it_may_have_expired() {
         let assigned_ms = 1_800_000_000_000;
         let id = new_producer_id(assigned_ms);
-        let after = [-1, 0, 22, 24, 1000].map(|hours| may_have_expired(id, assigned_ms + hours * HOUR_MS));
+        let after = [-1, 0, 22, 24, 20_000].map(|hours| may_have_expired(id, assigned_ms + hours * HOUR_MS));
         assert_eq!((id >= 0, after), (true, [false, false, false, true, true]));
+        assert!(!may_have_expired(9, assigned_ms), "no gateway has assigned it");
     }
 
     #[tokio::test]
@@ -120,7 +123,7 @@ mod tests {
             let (mut batch, sequence) =
                 (BatchBuilder::new(), ProducerSequence { producer_id: 1, epoch: 0, sequence });
             batch.push(&Record::new("x")).unwrap();
-            append_with_current_state(client, name, sequence, batch).await.unwrap();
+            append_with_current_state(client, name, sequence, batch, false).await.unwrap();
         };
         let names_after_sweep = async |now_ms| {
             sweep_if_due(client, now_ms).await.unwrap();

@@ -1,9 +1,9 @@
 //! Appends the batches of idempotent producers (KIP-98). The brokers deduplicate them, so a retry may use any gateway.
 //!
-//! Each Kafka producer id has one sequor producer per topic. Kafka's sequence numbers start at 0 in each epoch and wrap
-//! at 2^31, but sequor's continue across epochs. So the instance id of sequor's epoch holds the Kafka epoch and the
-//! *base*: the sequence number that stands for Kafka's 0. All gateways derive the same mapping from it, and therefore
-//! share that epoch. Only a newer Kafka epoch opens the producer again, which fences the older ones.
+//! Each Kafka producer id has one sequor producer per topic. Kafka's sequence numbers start again in each epoch and wrap
+//! at 2^31, but sequor's continue across epochs. So the instance id of sequor's epoch holds an [`EpochStart`]. All
+//! gateways derive the same mapping from it, and therefore share that epoch. Only a newer Kafka epoch opens the producer
+//! again, which fences the older ones.
 //!
 //! Invariant: a batch is written only in an epoch whose base is the sequence number at which the epoch started.
 
@@ -25,7 +25,7 @@ use sequor_client::{
 use tokio::task::coop::unconstrained;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::PendingAppend;
+use super::{PendingAppend, expiry::may_have_expired};
 use crate::kafka::{
     connection::Connection,
     error::{KafkaError, Result},
@@ -35,7 +35,9 @@ use crate::kafka::{
 /// The prefix of the names of the producers.
 pub(super) const NAME_PREFIX: &str = "kafka/";
 /// The highest bits of an instance id that a gateway has chosen.
-const INSTANCE_TAG: u128 = 0x6b61_666b;
+const INSTANCE_TAG: u128 = 0x6b_666b;
+/// Number of bits for the base in an instance id.
+const BASE_BITS: u32 = 56;
 /// Number of Kafka's sequence numbers.
 const SEQUENCE_PERIOD: u64 = 1 << 31;
 /// Number of a producer's newest batches whose retries get their original offsets. Kafka keeps as many.
@@ -54,14 +56,34 @@ fn producer_name(user: Option<&str>, producer_id: i64, topic: &str) -> String {
     format!("{}{:016x}", &name[..name.floor_char_boundary(NAME_BYTES_MAX - 16)], xxh3_64(name.as_bytes()))
 }
 
-fn instance(kafka_epoch: i16, base: Sequence) -> Instance {
-    Instance((INSTANCE_TAG << 80 | u128::from(kafka_epoch as u16) << 64 | u128::from(base.0)).to_le_bytes())
+/// Where an epoch of a Kafka producer starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct EpochStart {
+    kafka_epoch: i16,
+    /// Kafka's first sequence number. It is 0, unless the producer had expired.
+    kafka_first: i32,
+    /// The sequence number that stands for `kafka_first`.
+    base: Sequence,
 }
 
-/// Returns the Kafka epoch and the base of a producer, or `None` if no gateway opened it.
-pub(super) fn kafka_epoch_and_base(producer: &ProducerInfo) -> Option<(i16, Sequence)> {
-    let bits = u128::from_le_bytes(producer.instance.0);
-    (bits >> 80 == INSTANCE_TAG).then_some(((bits >> 64) as i16, Sequence(bits as u64)))
+impl EpochStart {
+    /// Returns `None` if no gateway opened the producer.
+    pub(super) fn of(producer: &ProducerInfo) -> Option<Self> {
+        let bits = u128::from_le_bytes(producer.instance.0);
+        let (fields, base) = (bits >> BASE_BITS, Sequence(bits as u64 % (1 << BASE_BITS)));
+        (fields >> 48 == INSTANCE_TAG).then_some(Self {
+            kafka_epoch: (fields >> 32) as i16,
+            kafka_first: fields as i32,
+            base,
+        })
+    }
+
+    fn instance(self) -> Instance {
+        let fields = INSTANCE_TAG << 48
+            | u128::from(self.kafka_epoch as u16) << 32
+            | u128::from(self.kafka_first as u32);
+        Instance((fields << BASE_BITS | u128::from(self.base.0)).to_le_bytes())
+    }
 }
 
 /// What a gateway needs to know to append for a producer. It may be outdated: the brokers then reject the batch.
@@ -69,8 +91,7 @@ pub(super) fn kafka_epoch_and_base(producer: &ProducerInfo) -> Option<(i16, Sequ
 struct ProducerState {
     id: ProducerId,
     epoch: Epoch,
-    kafka_epoch: i16,
-    base: Sequence,
+    start: EpochStart,
     /// The first sequence numbers of the newest written batches, oldest first.
     written: VecDeque<Sequence>,
 }
@@ -78,14 +99,16 @@ struct ProducerState {
 impl ProducerState {
     /// Returns the sequence number that Kafka's stands for: of those that it can, the closest to the newest batch.
     fn sequence(&self, kafka_sequence: i32) -> Sequence {
-        let lowest = self.base.plus(kafka_sequence as u64);
-        let newest = self.written.back().unwrap_or(&self.base);
+        let lowest =
+            self.start.base.plus((kafka_sequence.wrapping_sub(self.start.kafka_first) & i32::MAX) as u64);
+        let newest = self.written.back().unwrap_or(&self.start.base);
         let wraps = (newest.0 + SEQUENCE_PERIOD / 2).saturating_sub(lowest.0) / SEQUENCE_PERIOD;
         lowest.plus(wraps * SEQUENCE_PERIOD)
     }
 
     fn request(&self, first: Sequence, batch: BatchBuilder) -> AppendRequest {
-        let first_unacked = *self.written.iter().rev().nth(RETRIED_BATCHES_MAX - 1).unwrap_or(&self.base);
+        let first_unacked =
+            *self.written.iter().rev().nth(RETRIED_BATCHES_MAX - 1).unwrap_or(&self.start.base);
         AppendRequest { acks: Acks::Quorum, first_unacked, batch: batch.seal(self.id, self.epoch, first) }
     }
 
@@ -125,12 +148,17 @@ pub(super) async fn submit<'a>(
 ) -> Result<PendingAppend<'a>> {
     let (client, cache) = (&connection.user.client, &connection.producers);
     let name = producer_name(connection.user.name.as_deref(), sequence.producer_id, topic);
-    let cached = cache.lock().get(&name).filter(|state| state.kafka_epoch == sequence.epoch).cloned();
+    let cached = cache.lock().get(&name).filter(|state| state.start.kafka_epoch == sequence.epoch).cloned();
+    let topic = topic.to_owned();
+    let may_resume = move || {
+        may_have_expired(sequence.producer_id, client.wall_clock_ms())
+            && connection.failed_batches.distance(&topic, sequence).is_none_or(|distance| distance == 0)
+    };
     let state = match cached {
         Some(state) => state,
         None => {
             connection.wait_for_earlier_requests().await;
-            let state = load(client, &name, sequence).await?;
+            let state = load(client, &name, sequence, may_resume()).await?;
             cache.insert(name.clone(), state.clone());
             state
         }
@@ -150,7 +178,7 @@ pub(super) async fn submit<'a>(
         }
         match result {
             Err(CallError::Rejected(rejection)) if is_outdated(&rejection) || is_out_of_order(&rejection) => {
-                append_with_current_state(client, &name, sequence, batch).await
+                append_with_current_state(client, &name, sequence, batch, may_resume()).await
             }
             result => Ok(result?),
         }
@@ -176,9 +204,10 @@ pub(super) async fn append_with_current_state(
     name: &str,
     sequence: ProducerSequence,
     batch: BatchBuilder,
+    may_resume: bool,
 ) -> Result<AppendResponse> {
     for _ in 0..ATTEMPTS_MAX {
-        let state = load(client, name, sequence).await?;
+        let state = load(client, name, sequence, may_resume).await?;
         let rejection =
             match client.call(state.request(state.sequence(sequence.sequence), batch.clone())).await {
                 Err(CallError::Rejected(rejection)) => rejection,
@@ -200,42 +229,45 @@ fn contended() -> KafkaError {
     KafkaError::unavailable("other requests keep changing this producer")
 }
 
-/// Reads a producer's state, and opens the producer if this is the first batch of a Kafka epoch.
+/// Reads a producer's state, and opens the producer if this is the first batch of a Kafka epoch. With `may_resume`, an
+/// unknown producer starts at any sequence number: see `failed_batches.rs`.
 ///
 /// # Errors
-/// Returns `InvalidProducerEpoch` for an old epoch, and `UnknownProducerId` if the batch is not the first of an unknown
-/// producer or epoch. Kafka accepts such a batch from an unknown producer, and thereby loses the earlier ones.
-async fn load(client: &Client, name: &str, sequence: ProducerSequence) -> Result<ProducerState> {
+/// Returns `InvalidProducerEpoch` for an old epoch. If the batch is not the first of its epoch, returns
+/// `OutOfOrderSequenceNumber` for a new epoch, and `UnknownProducerId` for an unknown producer.
+async fn load(
+    client: &Client,
+    name: &str,
+    sequence: ProducerSequence,
+    may_resume: bool,
+) -> Result<ProducerState> {
     let mut current = client.lookup(name).await?;
     for _ in 0..ATTEMPTS_MAX {
-        match current.as_ref().and_then(|producer| Some((producer, kafka_epoch_and_base(producer)?))) {
-            Some((_, (epoch, _))) if epoch > sequence.epoch => {
+        let kafka_first = match current
+            .as_ref()
+            .and_then(|producer| Some((producer, EpochStart::of(producer)?)))
+        {
+            Some((_, start)) if start.kafka_epoch > sequence.epoch => {
                 return Err(ResponseError::InvalidProducerEpoch.into());
             }
-            Some((producer, (kafka_epoch, base))) if kafka_epoch == sequence.epoch => {
+            Some((producer, start)) if start.kafka_epoch == sequence.epoch => {
                 let of_epoch = producer.batches.iter().filter(|batch| batch.epoch == producer.epoch);
                 let written: VecDeque<_> = of_epoch.map(|batch| batch.first).collect();
-                // Otherwise the previous epoch wrote a batch just before it was fenced, so the base is too low.
-                if producer.next == base || !written.is_empty() {
-                    return Ok(ProducerState {
-                        id: producer.id,
-                        epoch: producer.epoch,
-                        kafka_epoch,
-                        base,
-                        written,
-                    });
+                if producer.next == start.base || !written.is_empty() {
+                    return Ok(ProducerState { id: producer.id, epoch: producer.epoch, start, written });
                 }
+                // The previous epoch wrote a batch just before it was fenced, so the base is too low.
+                start.kafka_first
             }
             Some(_) if sequence.sequence != 0 => return Err(ResponseError::OutOfOrderSequenceNumber.into()),
-            None if sequence.sequence != 0 => return Err(ResponseError::UnknownProducerId.into()),
-            _ => {}
-        }
-        let (expected_epoch, base) = current.map_or((Epoch(0), Sequence(0)), |it| (it.epoch, it.next));
-        let open = OpenProducerRequest {
-            name: name.into(),
-            instance: instance(sequence.epoch, base),
-            expected_epoch,
+            None if sequence.sequence != 0 && !may_resume => {
+                return Err(ResponseError::UnknownProducerId.into());
+            }
+            _ => sequence.sequence,
         };
+        let (expected_epoch, base) = current.map_or((Epoch(0), Sequence(0)), |it| (it.epoch, it.next));
+        let instance = EpochStart { kafka_epoch: sequence.epoch, kafka_first, base }.instance();
+        let open = OpenProducerRequest { name: name.into(), instance, expected_epoch };
         current = match client.call(open).await {
             Err(CallError::Rejected(Rejection::Fenced { .. })) => client.lookup(name).await?,
             opened => Some(opened?),
@@ -250,12 +282,10 @@ mod tests {
 
     #[test]
     fn sequence_numbers_continue_when_kafkas_wrap() {
+        let start = EpochStart { kafka_epoch: 0, kafka_first: 0, base: Sequence(100) };
         let sequence = |newest: u64, kafka_sequence| {
             let (id, epoch, written) = (ProducerId(1), Epoch(1), [Sequence(100 + newest)].into());
-            ProducerState { id, epoch, kafka_epoch: 0, base: Sequence(100), written }
-                .sequence(kafka_sequence)
-                .0
-                - 100
+            ProducerState { id, epoch, start, written }.sequence(kafka_sequence).0 - 100
         };
         assert_eq!(sequence(5, 0), 0);
         assert_eq!(sequence(5, i32::MAX), SEQUENCE_PERIOD - 1, "a gap, and not a number before the base");

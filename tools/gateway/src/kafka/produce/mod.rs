@@ -2,6 +2,7 @@
 //! contiguous. Every acknowledgement means that a quorum has synced the batch, also with `acks=1`.
 
 pub(super) mod expiry;
+pub(super) mod failed_batches;
 pub(super) mod idempotent;
 
 use bytes::Bytes;
@@ -19,7 +20,10 @@ use sequor_client::protocol::{AppendResponse, check_topic_name};
 use super::{
     connection::{Connection, PendingResponse},
     error::{ErrorFields as _, KafkaError, Result, check_partition},
-    wire::{record_batch, request::RequestHeader},
+    wire::{
+        record_batch::{self, ProducerSequence},
+        request::RequestHeader,
+    },
 };
 
 /// An append that may have been submitted, and that completes when it is awaited.
@@ -40,23 +44,19 @@ pub(super) async fn submit(
     header: RequestHeader,
     request: ProduceRequest,
 ) -> PendingResponse<'_> {
-    let (acks, now_ms) = (request.acks, connection.user.client.wall_clock_ms());
+    let acks = request.acks;
     let topics =
         request.topic_data.into_iter().map(|TopicProduceData { name, partition_data, .. }| async move {
             let mut partitions = Vec::new();
             for partition in partition_data {
                 // Decompression takes CPU time, and a request can have thousands of batches.
                 tokio::task::consume_budget().await;
-                let index = partition.index;
-                // After `UnknownProducerId`, the Java client starts a new epoch only if the response has a log start
-                // offset. An expired producer needs a new epoch. But a producer whose first batch is still in flight
-                // would store that batch twice.
-                let producer_id = partition.records.as_deref().and_then(record_batch::producer_id);
-                let may_have_expired = producer_id.is_some_and(|id| expiry::may_have_expired(id, now_ms));
+                let (index, producer) =
+                    (partition.index, partition.records.as_deref().and_then(record_batch::producer_sequence));
                 let append = submit_batch(connection, &name, partition, acks).await;
                 partitions.push((
                     index,
-                    may_have_expired,
+                    producer,
                     append.unwrap_or_else(|error| Box::pin(ready(Err(error)))),
                 ));
             }
@@ -65,26 +65,41 @@ pub(super) async fn submit(
     let topics = join_all(topics).await;
     Box::pin(async move {
         let topics = topics.into_iter().map(|(name, partitions)| async move {
-            let partitions = partitions.into_iter().map(|(index, may_have_expired, append)| async move {
+            let topic = name.as_str();
+            let partitions = partitions.into_iter().map(|(index, producer, append)| async move {
                 let result = append.await;
                 if let (0, Err(error)) = (acks, &result) {
                     tracing::warn!("lost a batch that a Kafka client sent with acks=0: {}", error.message);
                 }
-                let offset = result.as_ref().ok().and_then(|written| written.topic_offset);
-                PartitionProduceResponse::default()
-                    .with_index(index)
-                    .with_base_offset(offset.map_or(-1, |offset| offset.0 as i64))
-                    .with_log_start_offset(if result.is_err() && may_have_expired { 0 } else { -1 })
-                    .with_error_code(result.error_code())
-                    .with_error_message(result.error_message())
+                partition_response(connection, topic, producer, &result).with_index(index)
             });
-            TopicProduceResponse::default()
-                .with_name(name)
-                .with_partition_responses(join_all(partitions).await)
+            let partitions = join_all(partitions).await;
+            TopicProduceResponse::default().with_name(name).with_partition_responses(partitions)
         });
         let response = ProduceResponse::default().with_responses(join_all(topics).await);
         if acks == 0 { Ok(Bytes::new()) } else { header.respond(&response) }
     })
+}
+
+/// Records the result of a batch in the connection, and returns the response for it.
+fn partition_response(
+    connection: &Connection,
+    topic: &str,
+    producer: Option<ProducerSequence>,
+    result: &Result<AppendResponse>,
+) -> PartitionProduceResponse {
+    let failed = &connection.failed_batches;
+    let needs_new_epoch = result.error_code() == ResponseError::UnknownProducerId.code()
+        && producer.is_some_and(|it| failed.distance(topic, it) == Some(0));
+    if let Some(producer) = producer {
+        failed.record(topic, producer, result.is_ok());
+    }
+    let offset = result.as_ref().ok().and_then(|written| written.topic_offset);
+    PartitionProduceResponse::default()
+        .with_base_offset(offset.map_or(-1, |offset| offset.0 as i64))
+        .with_log_start_offset(if needs_new_epoch { 0 } else { -1 })
+        .with_error_code(result.error_code())
+        .with_error_message(result.error_message())
 }
 
 async fn submit_batch<'a>(
@@ -100,7 +115,8 @@ async fn submit_batch<'a>(
     check_partition(partition.index)?;
     let (user, records) = (&connection.user, partition.records.unwrap_or_default());
     let received_bytes = records.len();
-    let (batch, producer) = record_batch::decode(records, topic.into(), user.client.wall_clock_ms())?;
+    let producer = record_batch::producer_sequence(&records);
+    let batch = record_batch::decode(records, topic.into(), user.client.wall_clock_ms())?;
     // The request holds permits for its own size. Waiting for more could deadlock with other requests.
     let decompressed_kib = batch.bytes().saturating_sub(received_bytes) >> 10;
     let memory = user.memory.try_acquire_many(decompressed_kib as u32);

@@ -20,7 +20,7 @@ impl KafkaError {
     /// Like [`KafkaError::new`], but also logs the explanation.
     pub(in crate::kafka) fn logged(code: ResponseError, message: impl Into<String>) -> Self {
         let error = Self::new(code, message);
-        tracing::warn!("rejected a Kafka request: {}", error.message.escape_debug());
+        tracing::warn!("rejected a Kafka request: {}", error.message.replace(char::is_control, " "));
         error
     }
 

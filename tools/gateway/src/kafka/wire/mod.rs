@@ -6,4 +6,5 @@ pub(super) mod consumer_protocol;
 pub(super) mod error;
 mod layout;
 pub(super) mod record_batch;
+pub(super) mod record_encoder;
 pub(super) mod request;

@@ -1,4 +1,4 @@
-//! Converts between Kafka's record batches (message format 2, KIP-98) and sequor's.
+//! Converts Kafka's record batches (message format 2, KIP-98) to sequor's. `record_encoder.rs` is the reverse.
 //!
 //! ```text
 //!    0  base offset i64       8  length i32           12  leader epoch i32     16  magic i8 = 2
@@ -13,11 +13,11 @@
 
 use std::sync::Arc;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes};
 use kafka_protocol::ResponseError;
-use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
+use prost::encoding::decode_varint;
 use sequor_client::{
-    Header, Offset, Record, RecordRef,
+    Header, Record,
     protocol::{
         InvalidRequestPart, Rejection,
         batch::{BatchBuilder, BatchPushError},
@@ -33,13 +33,13 @@ use super::{
 /// How far a record's timestamp may be ahead of the clock, in milliseconds. Kafka 4 has the same default.
 pub(in crate::kafka) const TIMESTAMP_AHEAD_MS_MAX: i64 = 3_600_000;
 
-const HEADER_BYTES: usize = 61;
+pub(super) const HEADER_BYTES: usize = 61;
 /// The offset of the first byte that the length field counts.
-const LENGTH_END: usize = 12;
+pub(super) const LENGTH_END: usize = 12;
 /// The offset of the first byte that the CRC covers.
-const CRC_END: usize = 21;
+pub(super) const CRC_END: usize = 21;
 const PRODUCER_ID_OFFSET: usize = 43;
-const MAGIC: u8 = 2;
+pub(super) const MAGIC: u8 = 2;
 const CODEC_MASK: i16 = 0x07;
 /// The attributes of a transactional batch and of a control batch.
 const TRANSACTION_MASK: i16 = 0x30;
@@ -66,9 +66,11 @@ fn invalid(text: impl Into<String>) -> KafkaError {
     KafkaError::new(ResponseError::InvalidRecord, text)
 }
 
-/// Returns the producer id of a batch without validating the batch, or `None` if the batch has none.
-pub(in crate::kafka) fn producer_id(batch: &[u8]) -> Option<i64> {
-    batch.get(PRODUCER_ID_OFFSET..)?.try_get_i64().ok().filter(|id| *id >= 0)
+/// Returns the producer of a batch without validating the batch, or `None` if the producer is not idempotent.
+pub(in crate::kafka) fn producer_sequence(batch: &[u8]) -> Option<ProducerSequence> {
+    let mut fields = batch.get(PRODUCER_ID_OFFSET..HEADER_BYTES)?;
+    let (producer_id, epoch, sequence) = (fields.get_i64(), fields.get_i16(), fields.get_i32());
+    (producer_id >= 0).then_some(ProducerSequence { producer_id, epoch, sequence })
 }
 
 /// Converts the batch that a client has sent to a topic. `now_ms` is the wall-clock time.
@@ -76,16 +78,12 @@ pub(in crate::kafka) fn producer_id(batch: &[u8]) -> Option<i64> {
 /// # Errors
 /// Returns `CorruptMessage` for a wrong checksum, `MessageTooLarge` if the records do not fit into one of sequor's
 /// batches, `InvalidTimestamp` for a record from the future, and `InvalidRecord` for any other invalid batch.
-pub(in crate::kafka) fn decode(
-    mut batch: Bytes,
-    topic: Arc<str>,
-    now_ms: i64,
-) -> Result<(BatchBuilder, Option<ProducerSequence>)> {
+pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -> Result<BatchBuilder> {
     let total_bytes = batch.len();
     if total_bytes < HEADER_BYTES || batch[16] != MAGIC {
         return Err(invalid("expected a record batch in message format 2"));
     }
-    let checksum = crc32c::crc32c(&batch[CRC_END..]);
+    let (checksum, producer) = (crc32c::crc32c(&batch[CRC_END..]), producer_sequence(&batch));
     let (_base_offset, length, _leader_epoch, _magic) =
         (batch.get_i64(), batch.get_u32(), batch.get_i32(), batch.get_u8());
     if length as usize != total_bytes - LENGTH_END {
@@ -96,9 +94,8 @@ pub(in crate::kafka) fn decode(
     }
     let (attributes, last_offset_delta) = (batch.get_i16(), batch.get_i32());
     let (base_timestamp, _max_timestamp) = (batch.get_i64(), batch.get_i64());
-    let producer =
-        ProducerSequence { producer_id: batch.get_i64(), epoch: batch.get_i16(), sequence: batch.get_i32() };
-    let (producer, count) = (Some(producer).filter(|it| it.producer_id >= 0), batch.get_i32());
+    let (_producer_id, _epoch, _sequence, count) =
+        (batch.get_i64(), batch.get_i16(), batch.get_i32(), batch.get_i32());
     if attributes & TRANSACTION_MASK != 0 {
         return Err(KafkaError::no_transactions());
     }
@@ -133,7 +130,7 @@ pub(in crate::kafka) fn decode(
     if !rest.is_empty() {
         return Err(invalid("the batch has more records than its header says"));
     }
-    Ok((builder, producer))
+    Ok(builder)
 }
 
 /// A record in a client's batch.
@@ -194,103 +191,35 @@ fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     }
 }
 
-/// Appends the records as one uncompressed batch that starts at the offset `first`.
-pub(in crate::kafka) fn encode<'a>(
-    out: &mut BytesMut,
-    first: Offset,
-    records: impl Iterator<Item = RecordRef<'a>>,
-) {
-    let mut records = records.peekable();
-    let Some(base_timestamp) = records.peek().map(|record| record.timestamp) else { return };
-    let (start, mut count, mut max_timestamp) = (out.len(), 0, base_timestamp);
-    out.put_bytes(0, HEADER_BYTES);
-    for record in records {
-        put_record(out, &record, record.timestamp.wrapping_sub(base_timestamp), count.into());
-        (count, max_timestamp) = (count + 1, max_timestamp.max(record.timestamp));
-    }
-    let batch = &mut out[start..];
-    let mut covered = &mut batch[CRC_END..];
-    covered.put_i16(0);
-    covered.put_i32(count - 1);
-    covered.put_i64(base_timestamp);
-    covered.put_i64(max_timestamp);
-    // The producer id, its epoch and the sequence number are all -1.
-    covered.put_bytes(0xff, 14);
-    covered.put_i32(count);
-    let (length, checksum) = (batch.len() - LENGTH_END, crc32c::crc32c(&batch[CRC_END..]));
-    let mut prefix = &mut batch[..CRC_END];
-    prefix.put_u64(first.0);
-    prefix.put_u32(length as u32);
-    prefix.put_i32(-1);
-    prefix.put_u8(MAGIC);
-    prefix.put_u32(checksum);
-}
-
-fn put_record(out: &mut BytesMut, record: &RecordRef<'_>, timestamp_delta: i64, offset_delta: i64) {
-    let (header_count, header_bytes) = record.headers().fold((0, 0), |(count, bytes), (name, value)| {
-        (count + 1, bytes + bytes_len(Some(name)) + bytes_len(Some(value)))
-    });
-    let integer_bytes = int_len(timestamp_delta) + int_len(offset_delta) + int_len(header_count);
-    put_int(out, (1 + integer_bytes + bytes_len(record.key) + bytes_len(record.value) + header_bytes) as i64);
-    out.put_u8(0);
-    put_int(out, timestamp_delta);
-    put_int(out, offset_delta);
-    put_bytes(out, record.key);
-    put_bytes(out, record.value);
-    put_int(out, header_count);
-    for (name, value) in record.headers() {
-        put_bytes(out, Some(name));
-        put_bytes(out, Some(value));
-    }
-}
-
-fn zigzag(value: i64) -> u64 {
-    (value << 1 ^ value >> 63) as u64
-}
-
-fn int_len(value: i64) -> usize {
-    encoded_len_varint(zigzag(value))
-}
-
-fn put_int(out: &mut BytesMut, value: i64) {
-    encode_varint(zigzag(value), out);
-}
-
-fn bytes_len(bytes: Option<&[u8]>) -> usize {
-    bytes.map_or(1, |bytes| int_len(bytes.len() as i64) + bytes.len())
-}
-
-fn put_bytes(out: &mut BytesMut, bytes: Option<&[u8]>) {
-    put_int(out, bytes.map_or(-1, |bytes| bytes.len() as i64));
-    out.put_slice(bytes.unwrap_or_default());
-}
-
 #[cfg(test)]
 mod tests {
-    use sequor_client::protocol::{Epoch, ProducerId, Sequence, batch::Batch};
+    use sequor_client::{
+        Offset,
+        protocol::{Epoch, ProducerId, Sequence, batch::Batch},
+    };
 
-    use super::*;
+    use super::{super::record_encoder::RecordEncoder, *};
 
     fn seal(builder: BatchBuilder) -> Batch {
         Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0))).unwrap()
     }
 
-    fn to_kafka(records: &[Record]) -> BytesMut {
-        let (mut builder, mut out) = (BatchBuilder::new(), BytesMut::new());
+    fn to_kafka(records: &[Record]) -> Vec<u8> {
+        let (mut builder, mut encoder) = (BatchBuilder::new(), RecordEncoder::default());
         records.iter().for_each(|record| builder.push(record).unwrap());
-        encode(&mut out, Offset(7), seal(builder).records().borrowed().map(Result::unwrap));
-        out
+        encoder.extend(Offset(7), seal(builder).records().borrowed().map(Result::unwrap), usize::MAX);
+        encoder.finish().into()
     }
 
-    fn from_kafka(batch: BytesMut) -> Result<Vec<Record>, ResponseError> {
-        let (builder, _) = decode(batch.freeze(), "t".into(), 0).map_err(|error| error.code)?;
+    fn from_kafka(batch: Vec<u8>) -> Result<Vec<Record>, ResponseError> {
+        let builder = decode(batch.into(), "t".into(), 0).map_err(|error| error.code)?;
         Ok(seal(builder).records().map(|record| Record { topic: None, ..record.unwrap() }).collect())
     }
 
     fn samples() -> [Record; 4] {
         [
             Record::new("plain").with_timestamp(1000),
-            Record::new("").with_key("").with_timestamp(-1),
+            Record::new("").with_key("").with_timestamp(5),
             Record::tombstone("gone"),
             Record::new("x".repeat(200)).with_header("hop", "a").with_header("hop", "b").with_header("", ""),
         ]
