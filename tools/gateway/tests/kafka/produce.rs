@@ -64,7 +64,7 @@ async fn an_unknown_producer_is_prompted_to_start_a_new_epoch_only_when_it_retri
 }
 
 #[tokio::test]
-async fn an_expired_producer_resumes_unless_an_earlier_batch_has_failed() {
+async fn an_expired_producer_resumes_with_the_earliest_batch_that_it_retries() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
     let new =
@@ -75,8 +75,10 @@ async fn an_expired_producer_resumes_unless_an_earlier_batch_has_failed() {
     assert_eq!(kafka.produce("t", (old, 0, 0), &["a"]).await, Ok(0));
     assert!(native.delete_producer(&format!("kafka/local/{old}/t")).await.unwrap());
 
-    assert_eq!(kafka.produce("t", (old, 0, 1), &[&"x".repeat(2 << 20)]).await, Err(MessageTooLarge));
-    assert_eq!(kafka.produce("t", (old, 0, 2), &["c"]).await, Err(UnknownProducerId));
+    // The batch "b" was lost with a broken connection, so "c" arrives first.
+    for (sequence, value) in [(2, "c"), (1, "b"), (2, "c")] {
+        assert_eq!(kafka.produce("t", (old, 0, sequence), &[value]).await, Err(NotEnoughReplicas));
+    }
     for _attempt in 0..2 {
         assert_eq!(kafka.produce("t", (old, 0, 1), &["b"]).await, Ok(1));
         assert_eq!(kafka.produce("t", (old, 0, 2), &["c"]).await, Ok(2));

@@ -123,7 +123,7 @@ mod tests {
             let (mut batch, sequence) =
                 (BatchBuilder::new(), ProducerSequence { producer_id: 1, epoch: 0, sequence });
             batch.push(&Record::new("x")).unwrap();
-            append_with_current_state(client, name, sequence, batch, false).await.unwrap();
+            append_with_current_state(client, name, sequence, batch, Ok(())).await.unwrap();
         };
         let names_after_sweep = async |now_ms| {
             sweep_if_due(client, now_ms).await.unwrap();

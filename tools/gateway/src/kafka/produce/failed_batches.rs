@@ -1,19 +1,16 @@
 //! The batches that have failed on a connection. They decide how an unknown producer is treated.
 //!
-//! A batch of an unknown producer has a sequence number other than 0 in three cases:
+//! A batch of an unknown producer has a sequence number other than 0 if the producer has expired, or if an earlier batch
+//! was refused, lost or delayed. Kafka stores such a batch, and thereby loses or reorders the earlier one. The gateway
+//! rejects it, and relies on this: a client *retries* a batch only when it has no earlier one to send.
 //!
-//! | case | how the gateway recognises it | response |
+//! | producer id | first attempt | retry |
 //! |---|---|---|
-//! | an earlier batch has failed | that batch failed on this connection | `UNKNOWN_PRODUCER_ID`. The client resends both |
-//! | the producer has expired | otherwise, its id is older than a day | the batch is stored |
-//! | an earlier batch is at another gateway, or the producer was deleted | otherwise | `UNKNOWN_PRODUCER_ID` |
+//! | cannot have expired | `UNKNOWN_PRODUCER_ID` | the same, with a log start offset |
+//! | may have expired | `NOT_ENOUGH_REPLICAS`, which all clients retry | the batch is stored |
 //!
-//! Kafka stores the batch in all cases, and thereby loses the earlier batch. An error would not do for an expired
-//! producer: aiokafka and KafkaJS never recover from it.
-//!
-//! After the error, the Java client starts a new epoch if the response has a log start offset, and otherwise retries. A
-//! new epoch renumbers an earlier batch, which may then be stored twice. The client retries a batch only when no earlier
-//! one is outstanding, so only the response to a retry has that offset.
+//! A log start offset makes the Java client start a new epoch. That would renumber an earlier batch, and could store it
+//! twice. An expired producer never gets `UNKNOWN_PRODUCER_ID`, because aiokafka and KafkaJS do not recover from it.
 
 use std::{
     collections::HashMap,
@@ -21,7 +18,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::kafka::wire::record_batch::ProducerSequence;
+use kafka_protocol::ResponseError;
+
+use super::expiry::may_have_expired;
+use crate::kafka::{
+    error::{KafkaError, Result},
+    wire::record_batch::ProducerSequence,
+};
 
 /// How long a failure is remembered. A client may have sent the retry to another gateway.
 const MEMORY: Duration = Duration::from_secs(60);
@@ -45,11 +48,29 @@ impl FailedBatches {
     }
 
     /// Returns by how many records a failed batch precedes this one, or 0 if this one has failed before.
-    pub(super) fn distance(&self, topic: &str, batch: ProducerSequence) -> Option<i32> {
+    fn distance(&self, topic: &str, batch: ProducerSequence) -> Option<i32> {
         let (failed, at) = *self.lock().get(&key(topic, batch))?;
         // Sequence numbers wrap at 2^31.
         let distance = batch.sequence.wrapping_sub(failed) & i32::MAX;
         (distance <= i32::MAX / 2 && at.elapsed() < MEMORY).then_some(distance)
+    }
+
+    /// Returns whether this batch has failed before, and no earlier one has.
+    pub(super) fn is_retry(&self, topic: &str, batch: ProducerSequence) -> bool {
+        self.distance(topic, batch) == Some(0)
+    }
+
+    /// Checks that an unknown producer may start with this batch.
+    pub(super) fn check_start(&self, topic: &str, batch: ProducerSequence, now_ms: i64) -> Result<()> {
+        match may_have_expired(batch.producer_id, now_ms) {
+            _ if batch.sequence == 0 => Ok(()),
+            false => Err(ResponseError::UnknownProducerId.into()),
+            true if self.is_retry(topic, batch) => Ok(()),
+            true => Err(KafkaError::new(
+                ResponseError::NotEnoughReplicas,
+                "the producer has expired: retry to resume it",
+            )),
+        }
     }
 
     /// Records whether a batch was stored.

@@ -25,7 +25,7 @@ use sequor_client::{
 use tokio::task::coop::unconstrained;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{PendingAppend, expiry::may_have_expired};
+use super::PendingAppend;
 use crate::kafka::{
     connection::Connection,
     error::{KafkaError, Result},
@@ -150,15 +150,12 @@ pub(super) async fn submit<'a>(
     let name = producer_name(connection.user.name.as_deref(), sequence.producer_id, topic);
     let cached = cache.lock().get(&name).filter(|state| state.start.kafka_epoch == sequence.epoch).cloned();
     let topic = topic.to_owned();
-    let may_resume = move || {
-        may_have_expired(sequence.producer_id, client.wall_clock_ms())
-            && connection.failed_batches.distance(&topic, sequence).is_none_or(|distance| distance == 0)
-    };
+    let check_start = move || connection.failed_batches.check_start(&topic, sequence, client.wall_clock_ms());
     let state = match cached {
         Some(state) => state,
         None => {
             connection.wait_for_earlier_requests().await;
-            let state = load(client, &name, sequence, may_resume()).await?;
+            let state = load(client, &name, sequence, check_start()).await?;
             cache.insert(name.clone(), state.clone());
             state
         }
@@ -178,7 +175,7 @@ pub(super) async fn submit<'a>(
         }
         match result {
             Err(CallError::Rejected(rejection)) if is_outdated(&rejection) || is_out_of_order(&rejection) => {
-                append_with_current_state(client, &name, sequence, batch, may_resume()).await
+                append_with_current_state(client, &name, sequence, batch, check_start()).await
             }
             result => Ok(result?),
         }
@@ -204,10 +201,10 @@ pub(super) async fn append_with_current_state(
     name: &str,
     sequence: ProducerSequence,
     batch: BatchBuilder,
-    may_resume: bool,
+    may_start: Result<()>,
 ) -> Result<AppendResponse> {
     for _ in 0..ATTEMPTS_MAX {
-        let state = load(client, name, sequence, may_resume).await?;
+        let state = load(client, name, sequence, may_start.clone()).await?;
         let rejection =
             match client.call(state.request(state.sequence(sequence.sequence), batch.clone())).await {
                 Err(CallError::Rejected(rejection)) => rejection,
@@ -229,17 +226,16 @@ fn contended() -> KafkaError {
     KafkaError::unavailable("other requests keep changing this producer")
 }
 
-/// Reads a producer's state, and opens the producer if this is the first batch of a Kafka epoch. With `may_resume`, an
-/// unknown producer starts at any sequence number: see `failed_batches.rs`.
+/// Reads a producer's state, and opens the producer if this is the first batch of a Kafka epoch.
 ///
 /// # Errors
-/// Returns `InvalidProducerEpoch` for an old epoch. If the batch is not the first of its epoch, returns
-/// `OutOfOrderSequenceNumber` for a new epoch, and `UnknownProducerId` for an unknown producer.
+/// Returns `InvalidProducerEpoch` for an old epoch. Returns `OutOfOrderSequenceNumber` if a new epoch does not start
+/// at 0. For an unknown producer, returns the error in `may_start`, if any.
 async fn load(
     client: &Client,
     name: &str,
     sequence: ProducerSequence,
-    may_resume: bool,
+    may_start: Result<()>,
 ) -> Result<ProducerState> {
     let mut current = client.lookup(name).await?;
     for _ in 0..ATTEMPTS_MAX {
@@ -260,10 +256,8 @@ async fn load(
                 start.kafka_first
             }
             Some(_) if sequence.sequence != 0 => return Err(ResponseError::OutOfOrderSequenceNumber.into()),
-            None if sequence.sequence != 0 && !may_resume => {
-                return Err(ResponseError::UnknownProducerId.into());
-            }
-            _ => sequence.sequence,
+            Some(_) => 0,
+            None => may_start.clone().map(|()| sequence.sequence)?,
         };
         let (expected_epoch, base) = current.map_or((Epoch(0), Sequence(0)), |it| (it.epoch, it.next));
         let instance = EpochStart { kafka_epoch: sequence.epoch, kafka_first, base }.instance();

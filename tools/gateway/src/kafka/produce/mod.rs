@@ -90,7 +90,7 @@ fn partition_response(
 ) -> PartitionProduceResponse {
     let failed = &connection.failed_batches;
     let needs_new_epoch = result.error_code() == ResponseError::UnknownProducerId.code()
-        && producer.is_some_and(|it| failed.distance(topic, it) == Some(0));
+        && producer.is_some_and(|it| failed.is_retry(topic, it));
     if let Some(producer) = producer {
         failed.record(topic, producer, result.is_ok());
     }
