@@ -92,7 +92,7 @@ impl GatewayMember {
     /// Returns the URLs of all gateways, oldest first. Without a leader, returns only this gateway's URL.
     async fn gateway_urls(&self) -> Vec<String> {
         let registered = timeout(self.broker_timeout(), REGISTRY.addresses(&self.client)).await;
-        let mut urls = registered.into_iter().flatten().next().unwrap_or_default();
+        let mut urls = registered.ok().and_then(std::result::Result::ok).unwrap_or_default();
         if !urls.contains(&self.url) {
             urls.push(self.url.clone());
         }

@@ -18,8 +18,8 @@ pub(super) fn check_partition(index: i32) -> Result<()> {
     }
 }
 
-/// Returns the rule of `docs/kafka.md` that covers a missing one. The brokers would name one producer id, which is new in
-/// each run of a client, or a rule for groups that also allows reading the log.
+/// Returns the rule of `docs/kafka.md` that covers a missing one. The brokers would name one producer id, which is new
+/// in each run of a client, or a rule for groups that also allows reading the log.
 fn documented_rule(missing: String) -> String {
     let first_segment = |prefix| missing.strip_prefix(prefix).and_then(|rest: &str| rest.split('/').next());
     match (first_segment("append producer:kafka/"), first_segment("group kafka/")) {

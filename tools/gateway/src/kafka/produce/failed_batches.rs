@@ -1,8 +1,8 @@
 //! The batches that have failed on a connection. They decide how an unknown producer is treated.
 //!
-//! A batch of an unknown producer has a sequence number other than 0 if the producer has expired, or if an earlier batch
-//! was refused, lost or delayed. Kafka stores such a batch, and thereby loses or reorders the earlier one. The gateway
-//! rejects it, and relies on this: a client *retries* a batch only when it has no earlier one to send.
+//! A batch of an unknown producer has a sequence number other than 0 if the producer has expired, or if an earlier
+//! batch was refused, lost or delayed. Kafka stores such a batch, and thereby loses or reorders the earlier one. The
+//! gateway rejects it, and relies on this: a client *retries* a batch only when it has no earlier one to send.
 //!
 //! | producer id | first attempt | retry |
 //! |---|---|---|
@@ -19,6 +19,7 @@ use std::{
 };
 
 use kafka_protocol::ResponseError;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::expiry::may_have_expired;
 use crate::kafka::{
@@ -27,19 +28,19 @@ use crate::kafka::{
 };
 
 /// How long a failure is remembered. A client may have sent the retry to another gateway.
-const MEMORY: Duration = Duration::from_secs(60);
+const FAILURE_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of producers and topics whose failures a connection remembers.
 const ENTRIES_MAX: usize = 10_000;
 
-/// The topic, the producer id and the epoch.
-type Key = (String, i64, i16);
+/// The hash of the topic, whose name may be invalid and long, the producer id and the epoch.
+type Key = (u64, i64, i16);
 
 /// For each producer and topic, the sequence number and the time of the earliest batch that has failed.
 #[derive(Debug, Default)]
 pub(in crate::kafka) struct FailedBatches(Mutex<HashMap<Key, (i32, Instant)>>);
 
 fn key(topic: &str, batch: ProducerSequence) -> Key {
-    (topic.to_owned(), batch.producer_id, batch.epoch)
+    (xxh3_64(topic.as_bytes()), batch.producer_id, batch.epoch)
 }
 
 impl FailedBatches {
@@ -52,7 +53,7 @@ impl FailedBatches {
         let (failed, at) = *self.lock().get(&key(topic, batch))?;
         // Sequence numbers wrap at 2^31.
         let distance = batch.sequence.wrapping_sub(failed) & i32::MAX;
-        (distance <= i32::MAX / 2 && at.elapsed() < MEMORY).then_some(distance)
+        (distance <= i32::MAX / 2 && at.elapsed() < FAILURE_TTL).then_some(distance)
     }
 
     /// Returns whether this batch has failed before, and no earlier one has.
@@ -76,10 +77,7 @@ impl FailedBatches {
     /// Records whether a batch was stored.
     pub(super) fn record(&self, topic: &str, batch: ProducerSequence, is_stored: bool) {
         if is_stored {
-            let mut entries = self.lock();
-            if !entries.is_empty() {
-                entries.remove(&key(topic, batch));
-            }
+            self.lock().remove(&key(topic, batch));
         } else if self.distance(topic, batch).is_none_or(|distance| distance == 0) {
             let mut entries = self.lock();
             if entries.len() == ENTRIES_MAX {

@@ -1,9 +1,9 @@
 //! Appends the batches of idempotent producers (KIP-98). The brokers deduplicate them, so a retry may use any gateway.
 //!
-//! Each Kafka producer id has one sequor producer per topic. Kafka's sequence numbers start again in each epoch and wrap
-//! at 2^31, but sequor's continue across epochs. So the instance id of sequor's epoch holds an [`EpochStart`]. All
-//! gateways derive the same mapping from it, and therefore share that epoch. Only a newer Kafka epoch opens the producer
-//! again, which fences the older ones.
+//! Each Kafka producer id has one sequor producer per topic. Kafka's sequence numbers start again in each epoch and
+//! wrap at 2^31, but sequor's continue across epochs. So the instance id of sequor's epoch holds an [`EpochStart`]. All
+//! gateways derive the same mapping from it, and therefore share that epoch. Only a newer Kafka epoch opens the
+//! producer again, which fences the older ones.
 //!
 //! Invariant: a batch is written only in an epoch whose base is the sequence number at which the epoch started.
 
