@@ -154,6 +154,8 @@ impl Cluster {
     #[cfg(sequor_bugs)]
     pub(crate) fn inject_bug(&mut self, name: &str) {
         self.brokers.set_variable("SEQUOR_BUG".into(), name.into());
+        // On a busy machine, resolving the backtrace of an injected panic takes longer than the election timeout.
+        self.brokers.set_variable("RUST_BACKTRACE".into(), "0".into());
     }
 
     /// Returns a path in the test's directory.
