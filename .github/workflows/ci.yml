@@ -34,4 +34,4 @@ jobs:
       - name: Run all checks
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          .ci/run
+          .ci/run --all
