@@ -125,7 +125,7 @@ impl Permissions {
         let user = &self.user;
         let text = format!(
             "{user} has no ACL rule for the topic {topic}: run `sequor access grant {user} 'read topic:{topic}'` \
- for a consumer, or grant `append topic:{topic}` to a producer"
+             for a consumer, or grant `append topic:{topic}` to a producer"
         );
         Err(KafkaError::logged(ResponseError::TopicAuthorizationFailed, text))
     }
