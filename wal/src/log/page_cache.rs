@@ -12,7 +12,11 @@
 //! log then evicts the oldest written pages. Eviction is only a hint to the kernel: a later read returns the same
 //! bytes, but from disk.
 
-use std::{collections::VecDeque, ops::Range, sync::Arc};
+use std::{
+    collections::VecDeque,
+    ops::Range,
+    sync::{Arc, Weak},
+};
 
 use crate::FixedSizeFile;
 
@@ -28,7 +32,8 @@ const EVICT_BYTES_MAX: u64 = 8 << 20;
 /// - each range starts at a multiple of `CHUNK_BYTES`.
 #[derive(Debug, Default)]
 pub struct PageCacheTracker {
-    written: VecDeque<(Arc<dyn FixedSizeFile>, Range<u64>)>,
+    /// The handles are weak, because a deleted file occupies the disk for as long as it is open.
+    written: VecDeque<(Weak<dyn FixedSizeFile>, Range<u64>)>,
     bytes: u64,
     /// Maximum number of bytes to keep in the page cache; `None` means no limit.
     limit: Option<u64>,
@@ -49,9 +54,16 @@ impl PageCacheTracker {
 
     /// Records that a block is about to be written to the byte range `block` of `handle`.
     pub fn record_write(&mut self, handle: &Arc<dyn FixedSizeFile>, block: Range<u64>) {
-        if self.written.back().is_none_or(|(newest, _)| !Arc::ptr_eq(newest, handle)) {
+        if self
+            .written
+            .back()
+            .is_none_or(|(newest, _)| !std::ptr::addr_eq(newest.as_ptr(), Arc::as_ptr(handle)))
+        {
+            while let Some((_, closed)) = self.written.pop_front_if(|(file, _)| file.strong_count() == 0) {
+                self.bytes -= closed.end - closed.start;
+            }
             let from = block.start / CHUNK_BYTES * CHUNK_BYTES;
-            self.written.push_back((Arc::clone(handle), from..from));
+            self.written.push_back((Arc::downgrade(handle), from..from));
         }
         let (_, range) = self.written.back_mut().expect("the queue is not empty");
         self.bytes += block.end - range.end;
@@ -68,11 +80,11 @@ impl PageCacheTracker {
         let stale = range.start..range.end.min(range.start + surplus);
         range.start = stale.end;
         self.bytes -= stale.end - stale.start;
-        let handle = Arc::clone(handle);
+        let handle = handle.upgrade();
         if range.is_empty() {
             self.written.pop_front();
         }
-        Some(PageCacheEvictionRange { handle, range: stale })
+        Some(PageCacheEvictionRange { handle: handle?, range: stale })
     }
 }
 
@@ -133,10 +145,22 @@ mod tests {
     }
 
     #[test]
+    fn tracker_neither_keeps_a_file_open_nor_remembers_a_closed_one() {
+        let mut cached = PageCacheTracker::default();
+        for name in ["a", "b", "c"] {
+            let segment = file(name);
+            cached.record_write(&segment, 0..MIB);
+            assert_eq!(Arc::strong_count(&segment), 1);
+        }
+        assert_eq!((cached.written.len(), cached.bytes), (1, MIB));
+    }
+
+    #[test]
     fn eviction_per_block_is_bounded() {
         let mut cached = PageCacheTracker::default();
-        for name in ["a", "b", "c", "d"] {
-            cached.record_write(&file(name), 0..4 * MIB);
+        let files = ["a", "b", "c", "d"].map(file);
+        for file in &files {
+            cached.record_write(file, 0..4 * MIB);
         }
         cached.set_limit(Some(0));
         let each: Vec<_> =
