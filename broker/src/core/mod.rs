@@ -80,6 +80,7 @@ use self::{
         indexed_state_machine::{AppliedState, AppliedView},
         retention::RetentionTracker,
         topic_trimmer::TopicTrimmer,
+        transfer_holds::TransferHolds,
     },
     client_principals::ClientRegistry,
     leader::{leader_state::LeaderState, pending_responses::PendingResponses, request_queue::RequestQueue},
@@ -94,6 +95,7 @@ pub use self::{
     applied_state::{
         initial_state::{CoreStartupState, LogRetentionBounds, SaveCheckpointError},
         retention::CHECKPOINTS_KEPT,
+        transfer_holds::{HOLD_LEASE_US, TransferId},
     },
     client_principals::{ClientId, RequestOrigin, StreamId},
     halt_reason::HaltReason,
@@ -177,6 +179,7 @@ pub struct BrokerCore {
     readers_leadership: Option<LeaderChanged>,
     responses: VecDeque<OutgoingResponse>,
     retention: RetentionTracker,
+    holds: TransferHolds,
     topic_trimmer: TopicTrimmer,
     /// The CPU cost, in work units, incurred in the current event-loop iteration.
     work_units: Cell<usize>,
@@ -226,6 +229,7 @@ impl BrokerCore {
             readers_leadership: None,
             responses: VecDeque::new(),
             retention: RetentionTracker::default(),
+            holds: TransferHolds::default(),
             topic_trimmer: TopicTrimmer::default(),
             work_units: Cell::new(0),
             counters: BrokerCounters::default(),
@@ -325,6 +329,7 @@ impl BrokerCore {
             self.replica.clock_mut().sync_to_leader(wall_ms, now);
         }
         self.work_units.set(0);
+        self.holds.expire(now);
         let members = self.state.machine().members();
         self.replica.update_wall_clock(now, i64::try_from(wall_ms).unwrap_or(i64::MAX), members.voters());
         self.replica.check_disk_stall(now, members);

@@ -5,7 +5,8 @@ use sequor_wal::{Checkpoint, DeleteSegmentsTask, Index};
 
 use super::{erasure, indexed_state_machine::AppliedView};
 use crate::core::{
-    BrokerCore, CoreStartupState, HaltReason, LogRetentionBounds, RetentionPolicy, time::MonotonicTime,
+    BrokerCore, CoreStartupState, HaltReason, LogRetentionBounds, RetentionPolicy, TransferId,
+    time::MonotonicTime,
 };
 
 impl BrokerCore {
@@ -75,6 +76,18 @@ impl BrokerCore {
         Some(erasure::estimate(topic, applied, retention, self.replica.log_time_ms(now)))
     }
 
+    /// Keeps the entries from `first_index` on for a transfer, as far as the log still has them. A further call moves
+    /// the hold, and renews its lease of [`HOLD_LEASE_US`](crate::core::HOLD_LEASE_US). The broker still deletes held
+    /// entries if they would double the size of its log, or if its disk is nearly full.
+    pub fn hold_log(&mut self, now: MonotonicTime, transfer: TransferId, first_index: Index) {
+        self.holds.hold(now, transfer, first_index, self.replica.log(), self.settings.retention);
+    }
+
+    /// Ends the hold of a transfer, if it has one.
+    pub fn release_log(&mut self, transfer: TransferId) {
+        self.holds.release(transfer);
+    }
+
     /// Starts a new segment with the next entry.
     pub(crate) fn roll_segment(&mut self) {
         self.replica.log_mut().roll_segment();
@@ -89,7 +102,9 @@ impl BrokerCore {
         let applied =
             AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
         let older = self.retention.record_checkpoint(needs, applied, self.halt.is_some())?;
-        let removal = self.replica.log_mut().drop_segments_before(older.first_needed_index());
+        let needed = older.first_needed_index();
+        let first_kept = self.holds.pins(self.log(), needed).map(|(_, index)| index).fold(needed, Index::min);
+        let removal = self.replica.log_mut().drop_segments_before(first_kept);
         let removal = removal.map_err(|error| self.halt(HaltReason::Log(error))).ok()??;
         self.retention.set_removing(true);
         self.state.on_log_trimmed(self.replica.log().first_index(), older);

@@ -13,4 +13,5 @@ pub(super) mod retention;
 pub mod snapshot;
 pub(super) mod sparse_index;
 pub(super) mod topic_trimmer;
+pub(super) mod transfer_holds;
 pub(super) mod value_reader;
