@@ -28,6 +28,7 @@ fn with_cold_value() -> (ManualCluster, ProducerId) {
         cluster.call(append(filler, first, &"x".repeat(900_000)));
     }
     cluster.disks.iter().for_each(|disk| disk.set_cold(true));
+    cluster.run_until_idle();
     (cluster, producer)
 }
 
@@ -65,13 +66,15 @@ fn cold_read_waits_for_the_disk_without_blocking_other_reads() {
     assert!(matches!(cluster.call(range("other")), Response::Range(_)));
     let disk_reads = pending_disk_reads(&mut cluster);
     assert_eq!(disk_reads.len(), 1);
-    cluster.core(1).handle_disk_read(&disk_reads[0].run());
-    cluster.run_until_idle();
-    // The value never enters the page cache, so after a few attempts the broker falls back to a blocking read.
+    // The value is always evicted again, so after a few attempts the broker falls back to a blocking read.
+    let mut completion = disk_reads[0].run();
     let response = loop {
+        cluster.disks[0].set_cold(true);
+        cluster.core(1).handle_disk_read(&completion);
+        cluster.run_until_idle();
         match cluster.poll_response() {
             Some(response) => break response,
-            None => run_disk_reads(&mut cluster),
+            None => completion = pending_disk_reads(&mut cluster)[0].run(),
         }
     };
     assert_eq!(response.0, cold);
@@ -136,6 +139,7 @@ fn lagging_follower_gets_cold_entries_without_blocking_the_leader() {
     for first in 0..40 {
         cluster.call(append(writer, first, &"x".repeat(900_000)));
     }
+    cluster.advance_ticks(20);
     cluster.disks[0].set_cold(true);
     cluster.partitioned = None;
     cluster.advance_ticks(30);
@@ -149,6 +153,7 @@ fn lagging_follower_gets_cold_entries_without_blocking_the_leader() {
             run_disk_reads(&mut cluster);
         }
     }
+    assert_eq!(cluster.disks[0].cold_reads().page_faults, 0);
 }
 
 #[test]

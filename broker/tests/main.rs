@@ -9,6 +9,7 @@ mod bit_rot;
 mod client_api;
 mod client_outages;
 mod cold_reads;
+mod cold_scans;
 mod connections;
 mod consumer_commits;
 mod consumer_lag;

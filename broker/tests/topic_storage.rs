@@ -21,7 +21,7 @@ use crate::{
     retention::{fill_segments, trim, write_checkpoint},
 };
 
-fn append_to(topic: &str, producer: ProducerId, sequence: u64, bytes: usize) -> Request {
+pub(crate) fn append_to(topic: &str, producer: ProducerId, sequence: u64, bytes: usize) -> Request {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new(vec![b'r'; bytes]).with_topic(topic)).unwrap();
     let batch = batch.seal(producer, Epoch(1), Sequence(sequence));

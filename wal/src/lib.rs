@@ -74,10 +74,11 @@ pub use error::{OpenError, ReadError, SyncError};
 pub use format::sections_file;
 pub use log::{
     Log, LogIoCounters,
-    entry_lookup::{PrefetchTask, ReadBlockingPolicy},
     io_priority::IoPriority,
     io_task::{PreallocateResult, PreallocateTask, SpareSegment, WriteCompletion, WriteTask},
     page_cache::{PageCacheEvictionRange, PageCacheTracker},
+    prefetch::PrefetchTask,
+    residency::ReadBlockingPolicy,
     trim::DeleteSegmentsTask,
 };
 pub use recovery::{

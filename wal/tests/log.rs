@@ -284,7 +284,7 @@ fn extract_task_is_unaffected_by_later_appends_and_trims() {
     let tasks = [(1, 3, 9000), (5, 6, 9000), (2, 13, 5000), (13, 13, 9000)];
     let tasks = tasks.map(|(from, to, bytes_max)| (from, harness.log.serialize_task(from, to, bytes_max)));
     harness.log.append(vec![entry(13, 1, "not durable yet")]).unwrap();
-    let delete_task = harness.log.drop_segments_before(9).unwrap().expect("there are several segments");
+    let delete_task = harness.log.drop_segments_before(9).expect("there are several segments");
     assert!(delete_task.run().unwrap() > 0);
     for ((from, task), next) in tasks.into_iter().zip([3, 6, 7, 13]) {
         let (last, reached, extract) = task.run().unwrap();

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use sequor_wal::{
     BrokerIdentity, Checkpoint, Disk, FileSection, IdentityFileError, IoPriority, Log, LogSettings,
-    RecoveredVote, Vote,
+    PrefetchTask, ReadBlockingPolicy, ReadError, RecoveredVote, Vote,
     disk::{
         mmap::{MmapDisk, OpenDirError},
         read_only::ReadOnlyDisk,
@@ -178,6 +178,40 @@ fn sync_of_a_deleted_file_fails() {
     region.sync().unwrap();
     std::fs::remove_file(directory.path().join("file")).unwrap();
     assert!(region.sync().unwrap_err().to_string().contains("deleted"));
+}
+
+/// Returns how many bytes this thread has read from disks.
+fn thread_read_bytes() -> u64 {
+    let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+    counters.lines().find_map(|line| line.strip_prefix("read_bytes: ")).unwrap().parse().unwrap()
+}
+
+#[test]
+fn cold_read_loads_only_the_pages_of_its_header_and_its_range() {
+    // The system's temporary directory may be a tmpfs, which is never cold.
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let disk = Arc::new(MmapDisk::open(directory.path()).unwrap());
+    let settings = LogSettings { segment_bytes: 4 << 20, ..LogSettings::default() };
+    let mut log = open(disk.clone(), &identity(), settings).unwrap().log;
+    for index in 1..=3 {
+        log.append(vec![entry(index, 1, vec![7; 1_000_000])]).unwrap();
+        flush(&mut log);
+    }
+    // Opening a file evicts it.
+    disk.list().unwrap().iter().for_each(|name| drop(disk.open(name).unwrap()));
+    let disk_bytes_for = |index| {
+        let before = thread_read_bytes();
+        let part = 600_000..600_100;
+        let read = || log.read_range(index, part.clone(), ReadBlockingPolicy::Never);
+        assert!(matches!(read(), Err(ReadError::NotInMemory { .. })));
+        PrefetchTask::run_all(&[log.prefetch_task(index, part.clone())]);
+        assert_eq!(read().unwrap(), [7; 100][..]);
+        assert!(!log.is_in_memory(index), "the rest of the entry stays on the disk");
+        thread_read_bytes() - before
+    };
+    // The first read may also load this program's code.
+    disk_bytes_for(1);
+    assert_eq!(disk_bytes_for(3), 2 * rustix::param::page_size() as u64);
 }
 
 #[test]

@@ -84,7 +84,7 @@ fn scrub_skips_truncated_entries_and_trimmed_segments() {
 
     let position = |index| harness.log.position(index).unwrap().unwrap();
     let EntryId { index, .. } = position(20);
-    harness.log.drop_segments_before(index).unwrap().unwrap().run().unwrap();
+    harness.log.drop_segments_before(index).unwrap().run().unwrap();
     scrub(&harness, table).unwrap();
 }
 

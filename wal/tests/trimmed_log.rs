@@ -68,12 +68,12 @@ fn trim_drops_whole_segments_and_survives_a_crash_during_deletion() {
         let original = all_entries(&harness.log);
         let at = |index: usize| positions(&original)[index - 1];
         harness.log.set_commit(25);
-        assert!(harness.log.drop_segments_before(7).unwrap().is_none(), "entry 7 is needed");
-        let delete_task = harness.log.drop_segments_before(20).unwrap().unwrap();
+        assert!(harness.log.drop_segments_before(7).is_none(), "entry 7 is needed");
+        let delete_task = harness.log.drop_segments_before(20).unwrap();
         assert_eq!((harness.log.first_index(), harness.log.last()), (15, at(30)));
         assert_eq!(harness.log.entries(15, 31, u64::MAX).unwrap(), original[14..]);
         assert_eq!((harness.log.position(14).unwrap(), harness.log.term(13)), (Some(at(14)), None));
-        assert!(harness.log.drop_segments_before(20).unwrap().is_none(), "nothing more to trim");
+        assert!(harness.log.drop_segments_before(20).is_none(), "nothing more to trim");
 
         // A crash may happen before, during or after the deletion.
         match removed {
@@ -92,7 +92,7 @@ fn trim_drops_whole_segments_and_survives_a_crash_during_deletion() {
 fn trim_keeps_the_last_segment() {
     let mut harness = long_log();
     harness.log.set_commit(30);
-    harness.log.drop_segments_before(31).unwrap().unwrap().run().unwrap();
+    harness.log.drop_segments_before(31).unwrap().run().unwrap();
     assert_eq!((harness.log.first_index(), harness.log.last_index()), (29, 30));
     harness.put(3, "entry 31");
     assert_eq!(harness.log.entry(31).unwrap().data, "entry 31");

@@ -4,7 +4,9 @@ use sequor_protocol::{
     BrokerId, LeaderChanged, Rejection, RequestId, Response, SegmentResourceKind, SubscriptionBatches,
 };
 use sequor_state::{catch_panic, cpu_cost::CostMeter};
-use sequor_wal::{CorruptionDetails, PreallocateResult, PreallocateTask, WriteCompletion, WriteTask};
+use sequor_wal::{
+    CorruptionDetails, PreallocateResult, PreallocateTask, ReadBlockingPolicy, WriteCompletion, WriteTask,
+};
 
 use super::{
     BackupReadResult, BackupReadTask, BrokerCore, BrokerReadiness, DiskReadCompletion, DiskReadTask,
@@ -136,7 +138,7 @@ impl BrokerCore {
     }
 
     /// Returns the next records for a subscription that the caller owns: about `bytes_max` bytes, but at least one
-    /// batch. Returns `None` if there are none yet.
+    /// batch. Returns `None` if there are none yet. Unlike [`BrokerCore::poll_delivery`], it may block on the disk.
     ///
     /// # Errors
     ///
@@ -153,7 +155,7 @@ impl BrokerCore {
         }
         let applied =
             AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
-        match subscription.read(applied, bytes_max) {
+        match subscription.read(applied, bytes_max, ReadBlockingPolicy::Block) {
             Ok(ReadResult::Ready(Response::Delivery(delivery))) => Ok(Some(delivery)),
             Ok(ReadResult::Ready(Response::Rejected(rejection))) => Err(rejection),
             Ok(_) => Ok(None),

@@ -330,6 +330,7 @@ impl BrokerCore {
         }
         self.work_units.set(0);
         self.holds.expire(now);
+        self.replica.log_mut().expire_residency(now.0);
         let members = self.state.machine().members();
         self.replica.update_wall_clock(now, i64::try_from(wall_ms).unwrap_or(i64::MAX), members.voters());
         self.replica.check_disk_stall(now, members);

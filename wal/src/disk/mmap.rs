@@ -3,13 +3,14 @@
 //! Linux keeps the file and the map coherent, so a write is immediately visible through the map. The log does not write
 //! through the map, because a full disk would then raise a signal, and each page would cost a page fault.
 //!
-//! This is the only file in this crate with `unsafe` code: the calls that create a map, and the calls that evict its
-//! pages.
+//! This is the only file in this crate with `unsafe` code: the calls that create a map, and the calls that query and
+//! evict its pages.
 #![expect(unsafe_code, reason = "mapping a file is sound only if the file is never shortened")]
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
-    io::{self, BufWriter, ErrorKind, IoSlice, IoSliceMut, Write},
+    hint::black_box,
+    io::{self, BufWriter, ErrorKind, IoSlice, Write},
     num::NonZeroU64,
     os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
@@ -22,7 +23,7 @@ use bytes::Bytes;
 use memmap2::{Mmap, MmapMut, MmapOptions};
 use rustix::{
     fs::{Advice, AtFlags, FallocateFlags, OFlags, StatxFlags, statx},
-    io::{Errno, ReadWriteFlags, preadv2},
+    io::Errno,
     mm::Advice as MapAdvice,
 };
 
@@ -52,9 +53,11 @@ const PART_PAUSE: Duration = Duration::from_millis(20);
 const PARTS_PER_SYNC: usize = 64;
 /// Zeros that pad the last page of a write.
 static ZERO_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
-/// Number of pages to probe before a whole range is prefetched. The kernel mostly evicts pages in the order in which
-/// they were loaded, so a few pages are representative.
-const PROBES: u64 = 4;
+/// Number of pages whose residency one system call queries.
+const PAGES_PER_QUERY: usize = 256;
+/// Size in bytes of each read-ahead request of a load. Linux truncates a request to the device's read-ahead size, and
+/// this is its default.
+const LOAD_STEP_BYTES: usize = 128 << 10;
 /// Maximum number of buffers that Linux accepts in one vectored write (`IOV_MAX`).
 const CHUNKS_MAX: usize = 1024;
 
@@ -304,11 +307,10 @@ fn link_count(file: &File) -> io::Result<u64> {
 }
 
 impl MmapRegion {
-    /// Returns whether a page is in the page cache or past the end of the file. Does not block.
-    fn is_page_cached(&self, position: u64) -> bool {
-        // `tmpfs` does not support `RWF_NOWAIT`.
-        self.directory.is_tmpfs
-            || preadv2(&self.file, &mut [IoSliceMut::new(&mut [0])], position, ReadWriteFlags::NOWAIT).is_ok()
+    /// Returns the part of a range that lies within the file.
+    fn mapped(&self, position: u64, bytes: u64) -> &[u8] {
+        let clamp = |at: u64| usize::try_from(at.min(self.bytes())).expect("within a map");
+        &self.map[clamp(position)..clamp(position.saturating_add(bytes))]
     }
 
     /// Writes the chunks, followed by `zeros` zero bytes.
@@ -397,8 +399,8 @@ impl FixedSizeFile for MmapRegion {
     }
 
     fn prefetch(&self, position: u64, bytes: u64) {
-        // Probe a few pages first, because a prefetch of cached pages takes longer than reading them.
-        if (0..PROBES).all(|probe| self.is_page_cached(position + bytes / PROBES * probe)) {
+        // A prefetch of cached pages takes longer than reading them.
+        if self.is_in_memory(position, bytes) {
             return;
         }
         // A length of 0 would mean the rest of the file. If the kernel ignores the hint, that only costs
@@ -407,13 +409,38 @@ impl FixedSizeFile for MmapRegion {
             .map(|bytes| rustix::fs::fadvise(&self.file, position, Some(bytes), Advice::WillNeed));
     }
 
-    fn is_in_memory(&self, position: u64, bytes: u64) -> bool {
-        let (page, last) = (PAGE_BYTES as u64, position + bytes.saturating_sub(1));
-        let step = (bytes / PROBES).max(page);
-        (position..=last)
-            .step_by(usize::try_from(step).unwrap_or(usize::MAX))
-            .all(|at| self.is_page_cached(at))
-            && (position / page == last / page || self.is_page_cached(last))
+    fn load(&self, position: u64, bytes: u64) {
+        // A fault on a missing page would read all of `read_ahead_kb` around it. A fault on a page that has been
+        // requested only waits for that page.
+        let mapped = self.mapped(position, bytes);
+        let end = position + mapped.len() as u64;
+        let first_page = position - position % PAGE_BYTES as u64;
+        for from in (first_page..end).step_by(LOAD_STEP_BYTES) {
+            self.prefetch(from, (end - from).min(LOAD_STEP_BYTES as u64));
+        }
+        mapped.iter().step_by(PAGE_BYTES).chain(mapped.last()).for_each(|byte| _ = black_box(*byte));
+    }
+
+    fn resident_bytes(&self, position: u64, bytes: u64) -> u64 {
+        if self.directory.is_tmpfs {
+            return bytes;
+        }
+        // A read with `RWF_NOWAIT` would need no `unsafe`, but it starts the kernel's read-ahead.
+        let page_bytes = rustix::param::page_size();
+        let mut from = position - position % page_bytes as u64;
+        let mut flags = [0; PAGES_PER_QUERY];
+        for chunk in self.mapped(from, position - from + bytes).chunks(PAGES_PER_QUERY * page_bytes) {
+            let flags = &mut flags[..chunk.len().div_ceil(page_bytes)];
+            // SAFETY: The chunk starts at a page boundary of a live map, which the call does not access. `flags` has
+            // one byte for each page of the chunk.
+            let status =
+                unsafe { libc::mincore(chunk.as_ptr().cast_mut().cast(), chunk.len(), flags.as_mut_ptr()) };
+            if let Some(missing) = flags.iter().position(|flag| status != 0 || flag & 1 == 0) {
+                return (from + (missing * page_bytes) as u64).saturating_sub(position);
+            }
+            from += chunk.len() as u64;
+        }
+        bytes
     }
 }
 

@@ -180,12 +180,22 @@ pub trait FixedSizeFile: Send + Sync + Debug {
     /// bytes, possibly from disk. `position` must be a multiple of the page size.
     fn evict(&self, _position: u64, _bytes: u64) {}
 
-    /// Hints that this range will be read soon, so the kernel can prefetch it. Does not block.
+    /// Hints that this range will be read soon, so the kernel can prefetch it. Does not wait for the data, but may wait
+    /// for room in the disk's queue.
     fn prefetch(&self, _position: u64, _bytes: u64) {}
 
-    /// Returns whether this range can be read without blocking on the disk. Samples only a few of its pages.
-    fn is_in_memory(&self, _position: u64, _bytes: u64) -> bool {
-        true
+    /// Blocks until this range is in the page cache, and reads no other page from the disk. Ignores any part past the
+    /// end of the file.
+    fn load(&self, _position: u64, _bytes: u64) {}
+
+    /// Returns how many bytes at the start of this range can be read without blocking on the disk. Causes no I/O.
+    fn resident_bytes(&self, _position: u64, bytes: u64) -> u64 {
+        bytes
+    }
+
+    /// Returns whether this whole range can be read without blocking on the disk. Causes no I/O.
+    fn is_in_memory(&self, position: u64, bytes: u64) -> bool {
+        self.resident_bytes(position, bytes) == bytes
     }
 
     /// Fills `into` with the bytes at `position`, using a read system call. A bad sector then causes an error, whereas

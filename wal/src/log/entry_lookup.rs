@@ -6,24 +6,24 @@
 //! immediately.
 //!
 //! Older parts of the log may have been evicted from the page cache. Reading them blocks the thread, and the broker's
-//! core is single-threaded. Sequential reads therefore trigger read-ahead. A reader that must not block gets the error
-//! [`NotInMemory`](ReadError::NotInMemory), and then loads the pages with a [`PrefetchTask`].
+//! core is single-threaded. A reader that must not block gets the error [`NotInMemory`](ReadError::NotInMemory), and
+//! then loads the pages with a [`PrefetchTask`]. Sequential reads that may block trigger read-ahead.
 
-use std::{cell::RefCell, hint::black_box, ops::Range, sync::Arc};
+use std::{cell::RefCell, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
 use crate::{
-    CorruptionDetails, Entry, EntryId, FixedSizeFile, Index, ReadError,
+    CorruptionDetails, Entry, EntryId, FixedSizeFile, Index, PrefetchTask, ReadBlockingPolicy, ReadError,
     format::{
         block::{self, HEADER_BYTES as BLOCK_HEADER_BYTES},
         entry::{self, ENTRY_HEADER_BYTES},
     },
-    log::term_index::TermMap,
+    log::residency::KnownResidency,
 };
 
 /// Minimum distance in bytes between two blocks in the sparse index.
-const INDEX_INTERVAL_BYTES: u64 = 16 << 10;
+pub(super) const INDEX_INTERVAL_BYTES: u64 = 16 << 10;
 
 /// Read-ahead window for older parts of the log, in bytes.
 const READ_AHEAD_BYTES: u64 = 1 << 20;
@@ -34,37 +34,15 @@ const RECENT_BYTES: u64 = 4 << 20;
 /// Maximum number of cached reader cursors.
 const CURSORS_MAX: usize = 8;
 
-/// Minimum page size in bytes.
-const PAGE_BYTES: usize = 4096;
-
-/// Whether a read may block on the disk when a page is not in the page cache.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadBlockingPolicy {
-    /// The read blocks until the page is loaded.
-    Block,
-    /// The read fails with [`ReadError::NotInMemory`].
-    Never,
-}
-
-/// A task that loads an entry, or part of one, into the page cache. Like a [`WriteTask`](crate::WriteTask), it can run
-/// on any thread.
-#[derive(Debug)]
-pub struct PrefetchTask {
-    /// The extent that holds the entry.
-    extent: SegmentExtent,
-    index: Index,
-    /// The byte range within the entry's data, clamped to the end of the data.
-    part: Range<usize>,
-}
-
-impl PrefetchTask {
-    /// Blocks until the range is in the page cache. Ignores errors, because the reader will get the same error and
-    /// report it.
-    pub fn run(&self) {
-        if let Ok(bytes) = self.extent.read_range(self.index, self.part.clone(), ReadBlockingPolicy::Block) {
-            bytes.iter().step_by(PAGE_BYTES).chain(bytes.last()).for_each(|byte| _ = black_box(*byte));
-        }
-    }
+/// What a read does about pages that are not in the page cache.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum PageAccess<'a> {
+    /// The read leaves them to a page fault.
+    Fault,
+    /// The read loads exactly those pages.
+    Load,
+    /// The read fails.
+    Check(&'a KnownResidency),
 }
 
 /// The contiguous range of visible entries within one segment.
@@ -125,12 +103,21 @@ pub(crate) struct SegmentExtents {
     extents: Vec<SegmentExtent>,
     /// Cached cursors of recent readers, the most recent last.
     cursors: RefCell<Vec<ReadCursor>>,
+    residency: KnownResidency,
+    /// The entry before the block that was last added to a sparse index.
+    before_last_indexed: Option<EntryId>,
 }
 
 impl SegmentExtents {
     /// Creates an empty log that starts after the index `start`.
     pub(crate) fn new(start: Index) -> Self {
-        Self { start, extents: Vec::new(), cursors: RefCell::default() }
+        Self {
+            start,
+            extents: Vec::new(),
+            cursors: RefCell::default(),
+            residency: KnownResidency::default(),
+            before_last_indexed: None,
+        }
     }
 
     /// Returns the last index on disk, or the index before the log if the log is empty.
@@ -141,6 +128,11 @@ impl SegmentExtents {
     /// Returns the first index of the last block in the sparse index.
     pub(crate) fn last_indexed_block(&self) -> Option<Index> {
         Some(self.extents.last()?.sparse_index.last()?.first_index)
+    }
+
+    /// Returns the id of the entry before [`Self::last_indexed_block`], if it is known without a read.
+    pub(crate) fn before_last_indexed_block(&self) -> Option<EntryId> {
+        self.before_last_indexed.filter(|before| Some(before.index + 1) == self.last_indexed_block())
     }
 
     /// Iterates over the extents in log order.
@@ -173,6 +165,7 @@ impl SegmentExtents {
         assert_eq!(first, self.last() + 1, "a block must follow the log on disk");
         assert!(first <= last.index, "a block without entries is not looked up");
         let indexed = SparseIndexEntry { first_index: first, position };
+        let before = self.extents.last().map(|extent| extent.last);
         match self.extents.last_mut().filter(|extent| extent.segment == segment) {
             Some(extent) => {
                 extent.last = last;
@@ -182,37 +175,28 @@ impl SegmentExtents {
                     .is_none_or(|latest| position >= latest.position + INDEX_INTERVAL_BYTES)
                 {
                     Arc::make_mut(&mut extent.sparse_index).push(indexed);
+                    self.before_last_indexed = before;
                 }
             }
             None => {
                 let sparse_index = Arc::new(vec![indexed]);
                 self.extents.push(SegmentExtent { segment, handle, alignment, first, last, sparse_index });
+                self.before_last_indexed = before;
             }
         }
     }
 
     /// Drops the extents that hold only entries before `index`, but never the last extent. Returns the id of the first
     /// remaining segment and the id of the entry that precedes it, or `None` if nothing was dropped.
-    pub(crate) fn drop_segments_before(
-        &mut self,
-        index: Index,
-        terms: &TermMap,
-    ) -> Result<Option<(u64, EntryId)>, ReadError> {
+    pub(crate) fn drop_segments_before(&mut self, index: Index) -> Option<(u64, EntryId)> {
         let trimmed = self.extents.partition_point(|extent| extent.last.index < index);
         let trimmed = trimmed.min(self.extents.len().saturating_sub(1));
-        if trimmed == 0 {
-            return Ok(None);
-        }
-        let kept = &self.extents[trimmed];
-        let mut cursor = kept.nearest_indexed_block(kept.first);
-        kept.enter_block(&mut cursor, ReadBlockingPolicy::Block)?;
-        let before = kept.first - 1;
-        let start = EntryId { index: before, term: terms.term_at(before), chain: cursor.chain };
-        let segment = kept.segment;
+        let start = self.extents[..trimmed].last()?.last;
+        let segment = self.extents[trimmed].segment;
         self.extents.drain(..trimmed);
         self.cursors.get_mut().retain(|cursor| cursor.segment >= segment);
-        self.start = before;
-        Ok(Some((segment, start)))
+        self.start = start.index;
+        Some((segment, start))
     }
 
     /// Drops all entries after `last`.
@@ -229,19 +213,29 @@ impl SegmentExtents {
     /// # Panics
     /// Panics if the entry is not on disk. The log checks its bounds before it calls this function.
     pub(crate) fn read(&self, index: Index) -> Result<(Entry, EntryId), ReadError> {
+        self.read_with(index, ReadBlockingPolicy::Block)
+    }
+
+    /// Like [`Self::read`], but blocks on the disk only if `wait` allows it.
+    pub(crate) fn read_with(
+        &self,
+        index: Index,
+        wait: ReadBlockingPolicy,
+    ) -> Result<(Entry, EntryId), ReadError> {
         let extent = self.extent_of(index);
         let indexed = extent.nearest_indexed_block(index);
+        let access = self.page_access(extent, &indexed, wait);
         let cursor = self.take_cursor(extent.segment, index).filter(|cursor| cursor.index > indexed.index);
         let is_new_reader = cursor.is_none();
         let mut cursor = cursor.unwrap_or(indexed);
         let from = cursor.position;
         loop {
-            let head = extent.next_entry_header(&mut cursor, ReadBlockingPolicy::Block)?;
+            let head = extent.next_entry_header(&mut cursor, access)?;
             if cursor.index == index {
-                if !self.is_recent(extent, cursor.position) {
+                if wait == ReadBlockingPolicy::Block && !self.is_near_end(extent, cursor.position) {
                     extent.read_ahead(from..cursor.position + head.encoded_bytes(), is_new_reader);
                 }
-                let read = extent.read_entry(&cursor, &head)?;
+                let read = extent.read_entry(&cursor, &head, access)?;
                 cursor.skip_entry(&head);
                 self.cache_cursor(cursor);
                 return Ok(read);
@@ -262,9 +256,45 @@ impl SegmentExtents {
         wait: ReadBlockingPolicy,
     ) -> Result<Bytes, ReadError> {
         let extent = self.extent_of(index);
-        // Recent writes are in the page cache, so the residency check can be skipped.
-        let is_recent = self.is_recent(extent, extent.nearest_indexed_block(index).position);
-        extent.read_range(index, part, if is_recent { ReadBlockingPolicy::Block } else { wait })
+        let access = self.page_access(extent, &extent.nearest_indexed_block(index), wait);
+        let (position, bytes) = extent.locate(index, part, access)?;
+        extent.bytes(position, bytes, access)
+    }
+
+    /// Returns whether [`Self::read`] can return the entry at `index`, or its error, without blocking on the disk.
+    pub(crate) fn is_in_memory(&self, index: Index) -> bool {
+        let extent = self.extent_of(index);
+        let wait = ReadBlockingPolicy::Never;
+        matches!(self.page_access(extent, &extent.nearest_indexed_block(index), wait), PageAccess::Fault)
+            || !matches!(self.read_range(index, 0..usize::MAX, wait), Err(ReadError::NotInMemory { .. }))
+    }
+
+    /// Returns the page access for a read that starts at the indexed block `from` or later.
+    fn page_access(
+        &self,
+        extent: &SegmentExtent,
+        from: &ReadCursor,
+        wait: ReadBlockingPolicy,
+    ) -> PageAccess<'_> {
+        let is_recent = self.residency.is_recent(from.index) && self.is_near_end(extent, from.position);
+        match wait {
+            ReadBlockingPolicy::Never if !is_recent => PageAccess::Check(&self.residency),
+            _ => PageAccess::Fault,
+        }
+    }
+
+    /// See [`Log::expire_residency`](crate::Log::expire_residency).
+    pub(crate) fn expire_residency(&mut self, now_us: u64) {
+        self.residency.expire(now_us, self.last());
+    }
+
+    /// Estimates how many bytes lie between two entries on disk.
+    pub(crate) fn distance_bytes(&self, from: Index, to: Index) -> u64 {
+        let first = self.extent_of(from);
+        let last = self.extent_of(to);
+        let end =
+            (last.segment - first.segment) * first.handle.bytes() + last.nearest_indexed_block(to).position;
+        end - first.nearest_indexed_block(from).position + INDEX_INTERVAL_BYTES
     }
 
     /// Returns a copy of the extents that hold `entries`, for use on another thread.
@@ -272,18 +302,18 @@ impl SegmentExtents {
         let holds =
             |extent: &&SegmentExtent| extent.first < entries.end && extent.last.index >= entries.start;
         let extents = self.extents.iter().filter(holds).map(SegmentExtent::shallow_clone).collect();
-        Self { start: self.start, extents, cursors: RefCell::default() }
+        Self { extents, ..Self::new(self.start) }
     }
 
     /// Returns a task that loads a byte range of the entry at `index` into the page cache.
     pub(crate) fn prefetch_task(&self, index: Index, part: Range<usize>) -> PrefetchTask {
-        PrefetchTask { extent: self.extent_of(index).clone_for_entry(index), index, part }
+        PrefetchTask::new(self.extent_of(index).clone_for_entry(index), index, part)
     }
 
-    /// Returns whether the bytes at `position` were written recently.
-    fn is_recent(&self, extent: &SegmentExtent, position: u64) -> bool {
+    /// Returns whether the bytes at `position` are among the last written.
+    fn is_near_end(&self, extent: &SegmentExtent, position: u64) -> bool {
         let newest = self.extents.last().filter(|newest| newest.segment == extent.segment);
-        newest.is_some_and(|newest| newest.is_recent(position))
+        newest.is_some_and(|newest| newest.is_near_end(position))
     }
 
     /// Builds a corruption error for the entry at `index`, which is on disk.
@@ -337,20 +367,20 @@ impl SegmentExtent {
         Self { handle, sparse_index: Arc::new(vec![SparseIndexEntry { first_index, position }]), ..*self }
     }
 
-    /// Reads a byte range of an entry's data from this extent. See [`SegmentExtents::read_range`].
-    pub(crate) fn read_range(
+    /// Returns the position in the file and the length of a byte range of an entry's data, clamped to its end.
+    pub(super) fn locate(
         &self,
         index: Index,
         part: Range<usize>,
-        wait: ReadBlockingPolicy,
-    ) -> Result<Bytes, ReadError> {
+        access: PageAccess<'_>,
+    ) -> Result<(u64, usize), ReadError> {
         let mut cursor = self.nearest_indexed_block(index);
         loop {
-            let head = self.next_entry_header(&mut cursor, wait)?;
+            let head = self.next_entry_header(&mut cursor, access)?;
             if cursor.index == index {
                 let (begin, end) = (part.start, part.end.min(head.length as usize));
                 let at = cursor.position + (ENTRY_HEADER_BYTES + begin) as u64;
-                return self.bytes(at, end.saturating_sub(begin), wait);
+                return Ok((at, end.saturating_sub(begin)));
             }
             cursor.skip_entry(&head);
         }
@@ -368,8 +398,8 @@ impl SegmentExtent {
         }
     }
 
-    /// Returns whether the bytes at `position` were written recently. Valid only for the newest extent.
-    fn is_recent(&self, position: u64) -> bool {
+    /// Returns whether the bytes at `position` are among the last written. Valid only for the newest extent.
+    fn is_near_end(&self, position: u64) -> bool {
         self.sparse_index.last().is_some_and(|latest| position + RECENT_BYTES > latest.position)
     }
 
@@ -391,13 +421,13 @@ impl SegmentExtent {
     fn next_entry_header(
         &self,
         cursor: &mut ReadCursor,
-        wait: ReadBlockingPolicy,
+        access: PageAccess<'_>,
     ) -> Result<entry::EntryHeader, ReadError> {
         while cursor.position == cursor.block_end {
-            self.enter_block(cursor, wait)?;
+            self.enter_block(cursor, access)?;
         }
         let remaining = cursor.block_end - cursor.position;
-        let bytes = self.bytes(cursor.position, ENTRY_HEADER_BYTES, wait)?;
+        let bytes = self.bytes(cursor.position, ENTRY_HEADER_BYTES, access)?;
         let head = entry::EntryHeader::decode(&bytes);
         head.filter(|head| head.index == cursor.index && head.encoded_bytes() <= remaining).ok_or_else(|| {
             let found = head.map_or("other bytes".into(), |head| {
@@ -411,9 +441,9 @@ impl SegmentExtent {
         })
     }
 
-    fn enter_block(&self, cursor: &mut ReadCursor, wait: ReadBlockingPolicy) -> Result<(), ReadError> {
+    fn enter_block(&self, cursor: &mut ReadCursor, access: PageAccess<'_>) -> Result<(), ReadError> {
         let position = block::align_up(cursor.block_end, self.alignment);
-        let bytes = self.bytes(position, BLOCK_HEADER_BYTES, wait)?;
+        let bytes = self.bytes(position, BLOCK_HEADER_BYTES, access)?;
         let head = bytes.first_chunk().expect("the read returns the requested length");
         let header = block::BlockHeader::decode(head, self.handle.bytes() - position)
             .map_err(|mismatch| self.corruption(position, mismatch.expected, mismatch.found))?;
@@ -432,12 +462,9 @@ impl SegmentExtent {
         &self,
         cursor: &ReadCursor,
         head: &entry::EntryHeader,
+        access: PageAccess<'_>,
     ) -> Result<(Entry, EntryId), ReadError> {
-        let data = self.bytes(
-            cursor.position + ENTRY_HEADER_BYTES as u64,
-            head.length as usize,
-            ReadBlockingPolicy::Block,
-        )?;
+        let data = self.bytes(cursor.position + ENTRY_HEADER_BYTES as u64, head.length as usize, access)?;
         let computed = entry::chain_of(cursor.chain, head, &data);
         if computed != head.chain {
             let expected = format!("entry {} with chain {:#010x}", head.index, head.chain);
@@ -447,12 +474,18 @@ impl SegmentExtent {
         Ok((Entry { index: head.index, term: head.term, kind: head.kind, data }, position))
     }
 
-    fn bytes(&self, position: u64, bytes: usize, wait: ReadBlockingPolicy) -> Result<Bytes, ReadError> {
+    fn bytes(&self, position: u64, bytes: usize, access: PageAccess<'_>) -> Result<Bytes, ReadError> {
         if position + bytes as u64 > self.handle.bytes() {
             return Err(self.corruption(position, format!("{bytes} bytes"), "the end of the file".into()));
         }
-        if wait == ReadBlockingPolicy::Never && !self.handle.is_in_memory(position, bytes as u64) {
-            return Err(ReadError::NotInMemory { file: self.handle.name().into(), position });
+        match access {
+            PageAccess::Check(known)
+                if !known.contains(self.segment, &*self.handle, position, bytes as u64) =>
+            {
+                return Err(ReadError::NotInMemory { file: self.handle.name().into(), position });
+            }
+            PageAccess::Load => self.handle.load(position, bytes as u64),
+            PageAccess::Check(_) | PageAccess::Fault => {}
         }
         self.handle
             .read(position, bytes)

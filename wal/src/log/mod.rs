@@ -21,6 +21,8 @@ pub(crate) mod io_priority;
 pub(crate) mod io_task;
 pub(crate) mod page_cache;
 pub(crate) mod preallocate;
+pub(crate) mod prefetch;
+pub(crate) mod residency;
 pub(crate) mod term_index;
 pub(crate) mod trim;
 pub(crate) mod unsynced_tail;
@@ -29,7 +31,7 @@ mod write_path;
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use entry_lookup::{BlockLocation, ReadBlockingPolicy, SegmentExtents};
+use entry_lookup::{BlockLocation, SegmentExtents};
 use fsync_progress::DurabilityTracker;
 use page_cache::PageCacheTracker;
 use preallocate::SpareSegmentPool;
@@ -38,7 +40,8 @@ use unsynced_tail::UnsyncedEntries;
 
 use crate::{
     DeleteSegmentsTask, Disk, Entry, EntryId, Index, LogSettings, OsResource, PreallocateResult,
-    PreallocateTask, PrefetchTask, ReadError, Scrubber, SerializeEntriesTask, SyncError, Term, Vote,
+    PreallocateTask, PrefetchTask, ReadBlockingPolicy, ReadError, Scrubber, SerializeEntriesTask, SyncError,
+    Term, Vote,
     format::{segment::ActiveSegment, segment_table::SegmentTable, vote_file::VoteTracker},
     recovery::replay::LogReplay,
 };
@@ -207,10 +210,42 @@ impl Log {
         if index == self.start.index {
             return Ok(Some(self.start));
         }
-        match self.tail.position(index) {
-            Some(position) => Ok(Some(position)),
-            None => Ok(Some(self.read_durable(index)?.1)),
+        if let Some(position) = self.tail.position(index) {
+            return Ok(Some(position));
         }
+        // A read that may block would start read-ahead even if the entry is in memory.
+        let read = match self.read_durable(index, ReadBlockingPolicy::Never) {
+            Err(ReadError::NotInMemory { .. }) => self.read_durable(index, ReadBlockingPolicy::Block),
+            read => read,
+        };
+        Ok(Some(read?.1))
+    }
+
+    /// Returns whether [`Log::position`] returns without blocking on the disk.
+    #[must_use]
+    pub fn is_position_in_memory(&self, index: Index) -> bool {
+        index == self.durable() || self.is_in_memory(index)
+    }
+
+    /// Returns whether reading the entry at `index` succeeds or fails without blocking on the disk.
+    #[must_use]
+    pub fn is_in_memory(&self, index: Index) -> bool {
+        !(self.first_index()..=self.durable()).contains(&index) || self.extents.is_in_memory(index)
+    }
+
+    /// Discards what the log has learned about the page cache, except that its latest writes are there. Call this
+    /// before each series of non-blocking reads. `now_us` is a monotonic time in microseconds.
+    pub fn expire_residency(&mut self, now_us: u64) {
+        self.extents.expire_residency(now_us);
+    }
+
+    /// Estimates the distance on disk from the entry `from` to the later entry `to`, in bytes. Reads nothing. Returns
+    /// `None` unless both are on disk.
+    #[must_use]
+    pub fn distance_bytes(&self, from: Index, to: Index) -> Option<u64> {
+        [self.first_index(), from, to, self.durable()]
+            .is_sorted()
+            .then(|| self.extents.distance_bytes(from, to))
     }
 
     /// Reads and verifies the entry at `index`. Its data is a zero-copy slice of the segment's memory map or of the
@@ -220,13 +255,22 @@ impl Log {
     /// Returns [`ReadError::OutOfRange`] if the entry is not in the log, [`ReadError::Corrupt`] if it is corrupt, and
     /// [`ReadError::Io`] if it cannot be read.
     pub fn entry(&self, index: Index) -> Result<Entry, ReadError> {
+        self.entry_with(index, ReadBlockingPolicy::Block)
+    }
+
+    /// Like [`Log::entry`], but blocks on the disk only if `wait` allows it.
+    ///
+    /// # Errors
+    /// Returns [`ReadError::NotInMemory`] if `wait` is [`ReadBlockingPolicy::Never`] and the entry is not in the page
+    /// cache. Otherwise fails as [`Log::entry`] does.
+    pub fn entry_with(&self, index: Index, wait: ReadBlockingPolicy) -> Result<Entry, ReadError> {
         let (first, last) = (self.first_index(), self.last_index());
         if index < first || index > last {
             return Err(ReadError::OutOfRange { index, first, last });
         }
         match self.tail.entry(index) {
             Some(entry) => Ok(entry.clone()),
-            None => Ok(self.read_durable(index)?.0),
+            None => Ok(self.read_durable(index, wait)?.0),
         }
     }
 
@@ -287,10 +331,27 @@ impl Log {
     /// # Errors
     /// Fails if [`Log::entry`] fails for one of the entries.
     pub fn entries(&self, from: Index, to: Index, bytes_max: u64) -> Result<Vec<Entry>, ReadError> {
+        self.entries_with(from..to, bytes_max, ReadBlockingPolicy::Block)
+    }
+
+    /// Like [`Log::entries`]. If `wait` forbids blocking, the result ends before the first entry that is not in the
+    /// page cache.
+    ///
+    /// # Errors
+    /// Fails if [`Log::entry_with`] does, but with [`ReadError::NotInMemory`] only for the first entry.
+    pub fn entries_with(
+        &self,
+        indexes: Range<Index>,
+        bytes_max: u64,
+        wait: ReadBlockingPolicy,
+    ) -> Result<Vec<Entry>, ReadError> {
         let mut entries = Vec::new();
         let mut bytes = 0;
-        for index in from..to {
-            let entry = self.entry(index)?;
+        for index in indexes {
+            let entry = match self.entry_with(index, wait) {
+                Err(ReadError::NotInMemory { .. }) if !entries.is_empty() => break,
+                entry => entry?,
+            };
             bytes += entry.encoded_bytes() as u64;
             if bytes > bytes_max && !entries.is_empty() {
                 break;
@@ -301,8 +362,8 @@ impl Log {
     }
 
     /// Reads an entry from disk, and checks its term against the term that the log holds in memory.
-    fn read_durable(&self, index: Index) -> Result<(Entry, EntryId), ReadError> {
-        let (entry, position) = self.extents.read(index)?;
+    fn read_durable(&self, index: Index, wait: ReadBlockingPolicy) -> Result<(Entry, EntryId), ReadError> {
+        let (entry, position) = self.extents.read_with(index, wait)?;
         let term = self.terms.term_at(index);
         if entry.term != term {
             let expected = format!("entry {index} of term {term}");
@@ -394,19 +455,14 @@ impl Log {
     /// The caller must have a checkpoint at an entry that stays in the log, or at the entry just before it, and must
     /// open the log with [`open_trimmed`](crate::open_trimmed) from now on.
     ///
-    /// # Errors
-    /// Returns [`ReadError`] if the first remaining block is corrupt or cannot be read. The log is then unchanged.
-    ///
     /// # Panics
     /// Panics if `index` exceeds the commit index by more than one.
-    pub fn drop_segments_before(&mut self, index: Index) -> Result<Option<DeleteSegmentsTask>, ReadError> {
+    pub fn drop_segments_before(&mut self, index: Index) -> Option<DeleteSegmentsTask> {
         assert!(index <= self.commit + 1, "entry {index} is not committed and may still be replaced");
-        let Some((first_kept, start)) = self.extents.drop_segments_before(index, &self.terms)? else {
-            return Ok(None);
-        };
+        let (first_kept, start) = self.extents.drop_segments_before(index)?;
         self.terms.trim_before(start.index);
         self.start = start;
-        Ok(Some(DeleteSegmentsTask { disk: self.spares.disk(), first_kept }))
+        Some(DeleteSegmentsTask { disk: self.spares.disk(), first_kept })
     }
 
     /// Stages a vote for the next write task. Setting the same vote again does nothing.
@@ -547,9 +603,12 @@ impl Log {
             &self.terms,
             &self.extents,
         );
-        let proven = self.extents.last_indexed_block().map(|first| self.position(first - 1)).transpose();
+        let proven = match (self.extents.before_last_indexed_block(), self.extents.last_indexed_block()) {
+            (None, Some(first)) => self.position(first - 1),
+            (known, _) => Ok(known),
+        };
         let (proven, found) = match proven {
-            Ok(proven) => (proven.flatten(), None),
+            Ok(proven) => (proven, None),
             Err(ReadError::Corrupt(corruption)) => (None, Some(corruption)),
             Err(_) => (None, None),
         };

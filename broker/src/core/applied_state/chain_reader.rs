@@ -2,20 +2,24 @@
 //! (`sequor_state::topics`).
 //!
 //! The reader touches only those batches, and not the rest of their entries. It verifies their own checksums instead of
-//! the entry's.
+//! the entry's. It loads the adjacent parts of a cold log only while the chain fills most of them.
 
 use bytes::Bytes;
 use sequor_protocol::{
     BatchLocation, BatchPosition, Offset, Rejection, StoredBatch, TopicPosition, batch::Batch,
 };
 use sequor_state::topics::{extent::Extent, topic::Topic};
-use sequor_wal::{Index, PrefetchTask, ReadError};
+use sequor_wal::{Index, Log, PrefetchTask, ReadError};
 
 use super::indexed_state_machine::AppliedView;
-use crate::core::reads::DiskReadRetries;
+use crate::core::{reads::DiskReadRetries, replica::SCAN_READ_AHEAD_BYTES};
 
 /// CPU cost of reading one location, in work units. Each KiB costs one more.
 const WORK_PER_LOCATION: usize = 16;
+/// The disk reads at least one page of this many bytes for a batch.
+const PAGE_BYTES: u64 = 4096;
+/// The density of a sparse chain is measured anew after this many bytes of log.
+const DENSITY_SPAN_BYTES_MAX: u64 = 16 << 20;
 
 /// The links that a chain follows, and the offsets that it is ordered by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +60,41 @@ impl ChainedBatch {
 /// The batches of a chain in ascending order, or the disk read that is needed to continue.
 pub(in crate::core) type ChainRead<T = Vec<ChainedBatch>> = Result<Result<T, PrefetchTask>, ReadError>;
 
+/// Measures how much of the log a reader's batches fill, to choose between exact reads and read-ahead.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct ChainDensity {
+    /// The lowest and the highest entry of the batches.
+    entries: Option<(Index, Index)>,
+    /// The bytes that the reader may load for the batches: twice their size, and a page for each.
+    budget_bytes: u64,
+    /// The entry and byte offset of the last batch of the previous read. Batches up to there do not count again.
+    counted_until: (Index, u32),
+}
+
+impl ChainDensity {
+    fn entries_including(self, index: Index) -> (Index, Index) {
+        self.entries.map_or((index, index), |(lowest, highest)| (lowest.min(index), highest.max(index)))
+    }
+
+    fn record(&mut self, location: BatchLocation) {
+        self.entries = Some(self.entries_including(location.index));
+        if (location.index, location.at) > self.counted_until {
+            self.budget_bytes += 2 * u64::from(location.bytes) + PAGE_BYTES;
+        }
+    }
+
+    /// Returns how many bytes to load on each side of a missing batch in the entry `index`.
+    fn window_bytes(&mut self, log: &Log, index: Index) -> u64 {
+        let (lowest, highest) = self.entries_including(index);
+        match log.distance_bytes(lowest, highest) {
+            Some(span) if span <= self.budget_bytes => return span.min(SCAN_READ_AHEAD_BYTES),
+            Some(span) if span <= DENSITY_SPAN_BYTES_MAX => {}
+            _ => *self = Self::default(),
+        }
+        0
+    }
+}
+
 /// Follows a chain backwards. It keeps its progress while it waits for the disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::core) struct ChainReader {
@@ -64,6 +103,7 @@ pub(in crate::core) struct ChainReader {
     /// The batches that were read so far, newest first.
     batches: Vec<ChainedBatch>,
     retries: DiskReadRetries,
+    density: ChainDensity,
 }
 
 impl ChainReader {
@@ -77,7 +117,8 @@ impl ChainReader {
         from: Offset,
     ) -> ChainRead {
         if self.request != Some((kind, last, from)) {
-            *self = Self { request: Some((kind, last, from)), ..Self::default() };
+            self.end_read();
+            self.request = Some((kind, last, from));
         }
         while let Some(location) =
             self.batches.last().map_or(Some(last), |oldest| oldest.previous.filter(|_| oldest.first > from))
@@ -91,11 +132,14 @@ impl ChainReader {
             let data = match applied.replica.read_range(index, part.clone(), self.retries.blocking_policy()) {
                 Err(ReadError::NotInMemory { .. }) => {
                     self.retries = self.retries.incremented();
-                    return Ok(Err(applied.log().prefetch_task(index, part)));
+                    let window_bytes = self.density.window_bytes(applied.log(), index);
+                    let fetch = applied.log().prefetch_task(index, part);
+                    return Ok(Err(fetch.with_read_behind(window_bytes).with_read_ahead(window_bytes)));
                 }
                 data => data?,
             };
             self.retries = DiskReadRetries::default();
+            self.density.record(location);
             applied.work_units.update(|units| units + WORK_PER_LOCATION + part.len() / 1024);
             let batches = match decode(kind, location, data) {
                 Ok(batches) => batches,
@@ -105,8 +149,17 @@ impl ChainReader {
             };
             self.batches.extend(batches.into_iter().rev());
         }
-        let newest_first = std::mem::take(self).batches.into_iter();
+        let newest_first = self.end_read().into_iter();
         Ok(Ok(newest_first.rev().filter(|it| it.first.plus(it.batch.count().into()) > from).collect()))
+    }
+
+    /// Ends the read in progress, and returns its batches, newest first.
+    fn end_read(&mut self) -> Vec<ChainedBatch> {
+        if let Some((_, last, _)) = self.request.take() {
+            self.density.counted_until = (last.index, last.at);
+        }
+        self.retries = DiskReadRetries::default();
+        std::mem::take(&mut self.batches)
     }
 
     /// Returns the batches of an extent that have readable records.

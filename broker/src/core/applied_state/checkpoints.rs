@@ -104,8 +104,7 @@ impl BrokerCore {
         let older = self.retention.record_checkpoint(needs, applied, self.halt.is_some())?;
         let needed = older.first_needed_index();
         let first_kept = self.holds.pins(self.log(), needed).map(|(_, index)| index).fold(needed, Index::min);
-        let removal = self.replica.log_mut().drop_segments_before(first_kept);
-        let removal = removal.map_err(|error| self.halt(HaltReason::Log(error))).ok()??;
+        let removal = self.replica.log_mut().drop_segments_before(first_kept)?;
         self.retention.set_removing(true);
         self.state.on_log_trimmed(self.replica.log().first_index(), older);
         Some(removal)

@@ -12,18 +12,15 @@ use sequor_state::{
     keys::kv::KvView,
     state_machine::StateMachine,
 };
-use sequor_wal::{Entry, Index, Log, PrefetchTask, ReadBlockingPolicy};
+use sequor_wal::{Entry, Index, Log, PrefetchTask, ReadBlockingPolicy, ReadError};
 
 use super::{
     initial_state::{CoreStartupState, LogRetentionBounds, first_needed_indexes},
     record_times::RecordTimes,
-    sparse_index::{LogIndexes, MS_PER_MARK, RelocatedBytes, SparseIndex},
+    sparse_index::{BYTES_PER_MARK, LogIndexes, MS_PER_MARK, RelocatedBytes, SparseIndex},
     value_reader::LogValueReader,
 };
-use crate::core::{
-    HaltReason,
-    replica::{Replica, required_fetch},
-};
+use crate::core::{HaltReason, replica::Replica};
 
 /// Interval, in entries, at which the core saves the state hash, so that brokers with different applied indexes can be
 /// compared.
@@ -216,6 +213,8 @@ impl AppliedState {
     }
 }
 
+type DecodedEffect = Result<EntryEffect, HaltReason>;
+
 /// A read-only view of the applied state and the log up to it. Code that serves reads gets this instead of the whole
 /// core.
 #[derive(Clone, Copy, Debug)]
@@ -270,26 +269,34 @@ impl<'a> AppliedView<'a> {
         LogValueReader::new(self.replica, wait, self.work_units)
     }
 
-    /// Returns the disk read that is needed before the entry at `index` can be read without blocking, or `None` if it
-    /// is in memory.
-    pub(in crate::core) fn required_fetch(self, index: Index) -> Option<PrefetchTask> {
-        required_fetch(self.log(), index)
+    /// Returns the disk read for a search that continues at the entry `index`, up to the next mark of a sparse index.
+    pub(in crate::core) fn search_fetch(self, index: Index) -> PrefetchTask {
+        self.log().prefetch_task(index, 0..usize::MAX).with_read_ahead(BYTES_PER_MARK as u64)
     }
 
-    /// Returns the data of an entry, which is empty if the entry has no effects.
-    pub(in crate::core) fn data_at(self, index: Index) -> Result<Bytes, HaltReason> {
-        Ok(self.log().entry(index)?.data)
+    /// Returns the data of an entry, which is empty if the entry has no effects. Returns `None` if the entry is not in
+    /// memory and `wait` forbids blocking.
+    pub(in crate::core) fn data_at(
+        self,
+        index: Index,
+        wait: ReadBlockingPolicy,
+    ) -> Result<Option<Bytes>, HaltReason> {
+        match self.log().entry_with(index, wait) {
+            Err(ReadError::NotInMemory { .. }) => Ok(None),
+            entry => Ok(Some(entry?.data)),
+        }
     }
 
-    /// Returns the size of an entry in bytes, and its effects in order.
+    /// Returns the size of an entry in bytes, and its effects in order. Returns `None` if [`Self::data_at`] does.
     pub(in crate::core) fn effects_at(
         self,
         index: Index,
-    ) -> Result<(usize, impl Iterator<Item = Result<EntryEffect, HaltReason>> + use<>), HaltReason> {
+        wait: ReadBlockingPolicy,
+    ) -> Result<Option<(usize, impl Iterator<Item = DecodedEffect> + use<>)>, HaltReason> {
         let undecodable = move |cause| HaltReason::UndecodableEntry { index, cause };
-        let data = self.data_at(index)?;
+        let Some(data) = self.data_at(index, wait)? else { return Ok(None) };
         let bytes = data.len();
         let effects = (bytes > 0).then(|| EntryEffectIter::open(data)).transpose().map_err(undecodable)?;
-        Ok((bytes, effects.into_iter().flatten().map(move |effect| effect.map_err(undecodable))))
+        Ok(Some((bytes, effects.into_iter().flatten().map(move |effect| effect.map_err(undecodable)))))
     }
 }

@@ -26,6 +26,7 @@ use crate::core::{
     HaltReason,
     applied_state::indexed_state_machine::AppliedView,
     client_principals::{RequestOrigin, StreamId},
+    replica::scan_fetch,
     time::MonotonicTime,
 };
 
@@ -81,18 +82,13 @@ impl StreamingReader {
         }
     }
 
-    /// Returns the disk read that is needed before the reader can continue, if any. Checks only the next entry, because
-    /// the operating system reads ahead.
+    /// Returns the disk read that a watcher needs for its next entry, if any. Its delivery ends before any later entry
+    /// that is not in memory.
     pub(super) fn required_fetch(&self, applied: AppliedView<'_>) -> Option<PrefetchTask> {
-        let next = match &self.source {
-            ReaderSource::Log(subscription) => subscription.next_entry(applied),
-            ReaderSource::Keys(watcher) => watcher.next_entry(applied),
-        };
-        // The last entry was just applied, so it is in memory.
-        let next = next.filter(|next| {
-            *next < applied.state.index() && self.retries.blocking_policy() == ReadBlockingPolicy::Never
-        })?;
-        applied.required_fetch(next)
+        let ReaderSource::Keys(watcher) = &self.source else { return None };
+        let next = watcher.next_entry(applied)?;
+        (self.retries.blocking_policy() == ReadBlockingPolicy::Never && !applied.log().is_in_memory(next))
+            .then(|| scan_fetch(applied.log(), next))
     }
 
     /// Builds the reader's next delivery. `round` is the current progress notification round of [`ReaderRegistry`].
@@ -104,7 +100,9 @@ impl StreamingReader {
         cached_delivery: &mut Option<CachedDelivery>,
     ) -> Result<ReadResult, HaltReason> {
         match &mut self.source {
-            ReaderSource::Log(subscription) => subscription.read(applied, bytes_max),
+            ReaderSource::Log(subscription) => {
+                subscription.read(applied, bytes_max, self.retries.blocking_policy())
+            }
             ReaderSource::Keys(watcher) => {
                 watcher.read(applied, bytes_max, self.retries.blocking_policy(), round, cached_delivery)
             }
@@ -127,12 +125,12 @@ impl StreamingReader {
 
     /// Returns the reader marked as caught up.
     pub(super) fn idle(self) -> Self {
-        Self { state: ReaderState::Idle, ..self }
+        Self { state: ReaderState::Idle, retries: DiskReadRetries::default(), ..self }
     }
 
     /// Returns the reader marked as waiting for the disk.
-    pub(super) fn waiting_for_disk(self) -> Self {
-        Self { state: ReaderState::WaitingForDisk, retries: self.retries.incremented(), ..self }
+    pub(super) fn waiting_for_disk(self, fetches: &[PrefetchTask]) -> Self {
+        Self { state: ReaderState::WaitingForDisk, retries: self.retries.after_wait_for(fetches), ..self }
     }
 }
 

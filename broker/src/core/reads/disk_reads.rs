@@ -1,6 +1,6 @@
 //! Requests and readers that wait for a disk read.
 //!
-//! The values of keys are stored in the log, and an old value may have been evicted from the page cache. The core's
+//! Records and values are stored in the log, and old ones may have been evicted from the page cache. The core's
 //! thread must not block on the disk, because it also sends the heartbeats. The core therefore parks the request or
 //! reader while another thread reads the data:
 //!
@@ -10,8 +10,8 @@
 //!          └──────────────── retried ◄── read completes ◄─────────────┘
 //! ```
 //!
-//! The OS can evict the data from the page cache again before the core retries. After `DISK_RETRIES_MAX` attempts, the
-//! core blocks on the disk itself.
+//! The OS can evict the data from the page cache again before the core retries. After `DISK_RETRIES_MAX` attempts
+//! without progress, the core blocks on the disk itself, so that a broker that is short of memory still responds.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -39,7 +39,7 @@ impl DiskReadTask {
     /// Reads the data. Blocks on disk I/O.
     #[must_use]
     pub fn run(&self) -> DiskReadCompletion {
-        self.fetches.iter().for_each(PrefetchTask::run);
+        PrefetchTask::run_all(&self.fetches);
         DiskReadCompletion { id: self.id }
     }
 }
@@ -55,7 +55,7 @@ pub(in crate::core) enum DiskReadWaiter {
     Relocation,
     /// The leader's search for the offset at which to trim a topic.
     TopicTrim,
-    /// Entries that Raft needs to send to a follower.
+    /// Entries that Raft needs to send to a follower, or to apply.
     Entries(EntryFetchRequest),
 }
 

@@ -107,9 +107,9 @@ impl ReadService {
         &mut self,
         (now, log_time_ms): (MonotonicTime, u64),
         applied: AppliedView<'_>,
-        (caller, mut read_request, retries): (RequestOrigin, ReadRequest, DiskReadRetries),
+        (caller, mut read_request, mut retries): (RequestOrigin, ReadRequest, DiskReadRetries),
     ) -> Result<Option<Response>, HaltReason> {
-        let (wait, mut retries) = (retries.blocking_policy(), retries.incremented());
+        let wait = retries.blocking_policy();
         let found = match &mut read_request {
             ReadRequest::Plain(Request::GetEnd(GetEndRequest { at: OffsetSpec::Offset(offset), .. })) => {
                 applied.end_at(*offset, self.timeline, wait)?
@@ -125,12 +125,13 @@ impl ReadService {
                 found
             }
             ReadRequest::TopicSearch(search) => search.resume(applied, self.timeline)?,
-            ReadRequest::Rebatched(batch) => ReadResult::Ready(applied.compare_rebatched(batch)?),
+            ReadRequest::Rebatched(batch) => applied.compare_rebatched(batch, wait)?,
         };
         Ok(match found {
             ReadResult::Ready(response) => Some(response),
             ReadResult::Pending => None,
             ReadResult::NeedsDiskRead(fetches) => {
+                let retries = retries.after_wait_for(&fetches);
                 self.disk_reads.schedule(DiskReadWaiter::Read(caller, read_request.into(), retries), fetches);
                 None
             }
@@ -262,8 +263,9 @@ impl ReadService {
                 }
                 ReadResult::Pending => self.readers.put_back(reader.idle()),
                 ReadResult::NeedsDiskRead(fetches) => {
+                    let reader = reader.waiting_for_disk(&fetches);
                     self.disk_reads.schedule(DiskReadWaiter::Reader(reader.id()), fetches);
-                    self.readers.put_back(reader.waiting_for_disk());
+                    self.readers.put_back(reader);
                 }
             }
         }

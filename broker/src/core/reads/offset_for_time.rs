@@ -29,8 +29,6 @@ use crate::core::{
 
 /// The byte range of the wall-clock time in an entry with records.
 const WALL_TIME_RANGE: Range<usize> = WALL_TIME_OFFSET..WALL_TIME_OFFSET + size_of::<u64>();
-/// Number of entries that a scan reads ahead from disk.
-const READ_AHEAD_ENTRIES: Index = 64;
 
 /// The state of a resumable search by time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,11 +39,13 @@ pub(crate) struct TimestampSearch {
     /// The upper bound of the search: an entry in the sparse index that was written at or after the target time, or
     /// `Index::MAX` if none is known.
     upper_index: Index,
+    /// The offset of the record, while the search looks for its revision.
+    found: Option<Offset>,
 }
 
 impl TimestampSearch {
     pub(super) fn new(time_ms: u64) -> Self {
-        Self { time_ms, lower_index: 0, upper_index: Index::MAX }
+        Self { time_ms, lower_index: 0, upper_index: Index::MAX, found: None }
     }
 
     /// Continues the search as far as the log is in memory. The response has the end offset of the log at the target
@@ -58,7 +58,10 @@ impl TimestampSearch {
     ) -> Result<ReadResult, HaltReason> {
         let (log, positions, first) =
             (applied.log(), applied.state.offset_index(), applied.machine().first());
-        let respond_at = |offset| applied.end_at(offset, timeline, wait);
+        if let Some(offset) = self.found {
+            return applied.end_at(offset.max(first), timeline, wait);
+        }
+        let mut respond_at = |offset| applied.end_at(*self.found.insert(offset), timeline, wait);
         self.lower_index = self.lower_index.max(positions.index_lower_bound(first.0)).max(log.first_index());
         if self.upper_index <= self.lower_index {
             // The records up to `upper_index` were trimmed in the meantime.
@@ -79,13 +82,9 @@ impl TimestampSearch {
         // All records up to the next sparse index mark are within `BYTES_PER_MARK` of the previous mark, so the scan
         // can stop there.
         while index < self.upper_index && index <= applied.state.index() && scanned_bytes < BYTES_PER_MARK {
-            if wait == ReadBlockingPolicy::Never
-                && let Some(fetch) = applied.required_fetch(index)
-            {
-                self.lower_index = index;
-                return Ok(ReadResult::NeedsDiskRead(vec![fetch]));
-            }
-            let data = applied.data_at(index)?;
+            let Some(data) = applied.data_at(index, wait)? else {
+                return Ok(ReadResult::NeedsDiskRead(vec![applied.search_fetch(index)]));
+            };
             // The entry at the sparse index mark itself does not count towards `BYTES_PER_MARK`.
             scanned_bytes += if index == self.lower_index { 0 } else { data.len() };
             if !data.is_empty() {
@@ -146,14 +145,9 @@ impl AppliedView<'_> {
         let last = self.state.index();
         let (begin, mut scanned_bytes, mut is_past_record) = (index, 0, false);
         while index <= last {
-            if wait == ReadBlockingPolicy::Never
-                && let Some(first) = self.required_fetch(index)
-            {
-                let next = (index + 1..=last.min(index + READ_AHEAD_ENTRIES))
-                    .filter_map(|index| self.required_fetch(index));
-                return Ok(ReadResult::NeedsDiskRead([first].into_iter().chain(next).collect()));
-            }
-            let (bytes, effects) = self.effects_at(index)?;
+            let Some((bytes, effects)) = self.effects_at(index, wait)? else {
+                return Ok(ReadResult::NeedsDiskRead(vec![self.search_fetch(index)]));
+            };
             // The entry at the sparse index mark itself does not count towards `BYTES_PER_MARK`.
             scanned_bytes += if index == begin { 0 } else { bytes };
             for effect in effects {

@@ -1,10 +1,10 @@
 //! The result of one read attempt, and the retry counter for disk reads.
 
 use sequor_protocol::Response;
-use sequor_wal::{PrefetchTask, ReadBlockingPolicy};
+use sequor_wal::{Index, PrefetchTask, ReadBlockingPolicy};
 
-/// Maximum number of times that a request or reader waits for a background disk read before the core blocks on the disk
-/// itself.
+/// Maximum number of times that a request or reader waits for a background disk read without making progress, before the
+/// core blocks on the disk itself.
 const DISK_RETRIES_MAX: u8 = 4;
 
 /// The result of one attempt to serve a read or build a delivery.
@@ -18,16 +18,28 @@ pub(in crate::core) enum ReadResult {
     NeedsDiskRead(Vec<PrefetchTask>),
 }
 
-/// The number of times that a request or reader has waited for a background disk read.
+/// The number of times that a request or reader has waited for a background disk read without making progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::core) struct DiskReadRetries(u8);
+pub(in crate::core) struct DiskReadRetries {
+    count: u8,
+    /// The highest entry for which it has waited.
+    highest_index: Index,
+}
 
 impl DiskReadRetries {
     pub(in crate::core) fn blocking_policy(self) -> ReadBlockingPolicy {
-        if self.0 < DISK_RETRIES_MAX { ReadBlockingPolicy::Never } else { ReadBlockingPolicy::Block }
+        if self.count < DISK_RETRIES_MAX { ReadBlockingPolicy::Never } else { ReadBlockingPolicy::Block }
     }
 
     pub(in crate::core) fn incremented(self) -> Self {
-        Self(self.0.saturating_add(1))
+        Self { count: self.count.saturating_add(1), ..self }
+    }
+
+    /// Counts a wait for these disk reads. A scan that waits for a later entry than before has made progress.
+    pub(in crate::core) fn after_wait_for(self, fetches: &[PrefetchTask]) -> Self {
+        match fetches.first().map(PrefetchTask::index) {
+            Some(index) if index > self.highest_index => Self { count: 1, highest_index: index },
+            _ => self.incremented(),
+        }
     }
 }

@@ -12,48 +12,74 @@ use sequor_state::{
     append::producer_table::AppendDedupResult,
     entry_effects::{EntryDecodeError, EntryEffect},
 };
-use sequor_wal::Index;
+use sequor_wal::{Index, PrefetchTask, ReadBlockingPolicy};
 
+use super::ReadResult;
 use crate::core::{HaltReason, applied_state::indexed_state_machine::AppliedView};
+
+/// The result of comparing a batch with the log.
+enum Comparison {
+    Equal,
+    /// The first record that differs: its index in the batch, and the offset of the stored record.
+    Different(u64, Offset),
+    NeedsDiskRead(Vec<PrefetchTask>),
+}
 
 impl AppliedView<'_> {
     /// Compares a retried batch with the same records in the log, which were written in different batches. Returns the
     /// append's response.
-    pub(super) fn compare_rebatched(self, batch: &Batch) -> Result<Response, HaltReason> {
+    pub(super) fn compare_rebatched(
+        self,
+        batch: &Batch,
+        wait: ReadBlockingPolicy,
+    ) -> Result<ReadResult, HaltReason> {
+        let reject = |rejection| Ok(ReadResult::Ready(Response::Rejected(rejection)));
         let state = self.machine();
         let spans = match state.evaluate_append(batch) {
             Ok(AppendDedupResult::Rebatched { spans }) => spans,
             // The leader classified this batch as a retry based on entries that were never committed. The client must
             // send it again.
             Ok(AppendDedupResult::Next | AppendDedupResult::Duplicate { .. }) => {
-                return Ok(Response::Rejected(Rejection::Unavailable));
+                return reject(Rejection::Unavailable);
             }
-            Err(rejection) => return Ok(Response::Rejected(rejection)),
+            Err(rejection) => return reject(rejection),
         };
         if state.is_original_trimmed(batch) {
             // The records were written, but are trimmed and cannot be compared.
-            return Ok(Response::Rejected(Rejection::AlreadyCommitted { next: batch.end_sequence() }));
+            return reject(Rejection::AlreadyCommitted { next: batch.end_sequence() });
         }
         let decompressed = match batch.decompressed() {
             Ok(decompressed) => decompressed,
-            Err(rejection) => return Ok(Response::Rejected(rejection)),
+            Err(rejection) => return reject(rejection),
         };
-        Ok(match self.first_difference(&decompressed, &spans)? {
-            None => Response::Append(state.append_response(spans[0], true, spans[1..].to_vec())),
-            Some((at, offset)) => {
-                let first = batch.first_sequence().plus(at);
-                Response::Rejected(Rejection::SequenceReused { first, offset })
+        match self.compare_records(&decompressed, &spans, wait)? {
+            Comparison::Equal => {
+                let response = state.append_response(spans[0], true, spans[1..].to_vec());
+                Ok(ReadResult::Ready(Response::Append(response)))
             }
-        })
+            Comparison::Different(at, offset) => {
+                reject(Rejection::SequenceReused { first: batch.first_sequence().plus(at), offset })
+            }
+            Comparison::NeedsDiskRead(fetches) => Ok(ReadResult::NeedsDiskRead(fetches)),
+        }
     }
 
-    /// Finds the first record of `batch` that differs from the log. Returns its index in the batch and the offset of
-    /// the stored record.
-    fn first_difference(
+    /// Returns the disk reads for the entry `missing` and for all later spans, because each attempt starts again.
+    fn span_fetches(self, missing: Index, spans: &[OffsetSpan]) -> Vec<PrefetchTask> {
+        let starts = spans.iter().map(|span| self.state.offset_index().index_lower_bound(span.offset.0));
+        let mut indexes = vec![missing];
+        indexes.extend(starts.filter(|index| *index > missing && *index <= self.log().durable()));
+        indexes.dedup();
+        indexes.into_iter().map(|index| self.search_fetch(index)).collect()
+    }
+
+    /// Compares the records of `batch` with those at these offsets of the log.
+    fn compare_records(
         self,
         batch: &Batch,
         spans: &[OffsetSpan],
-    ) -> Result<Option<(u64, Offset)>, HaltReason> {
+        wait: ReadBlockingPolicy,
+    ) -> Result<Comparison, HaltReason> {
         let mut sent = (0..).zip(batch.contents());
         let mut index = 0;
         for span in spans {
@@ -65,7 +91,10 @@ impl AppliedView<'_> {
                     index <= self.state.index(),
                     "records known to the applied state are in applied entries"
                 );
-                for effect in self.effects_at(index)?.1 {
+                let Some((_, effects)) = self.effects_at(index, wait)? else {
+                    return Ok(Comparison::NeedsDiskRead(self.span_fetches(index, spans)));
+                };
+                for effect in effects {
                     let EntryEffect::Append(written) = effect? else { continue };
                     let skipped = next.0.saturating_sub(written.assignment.offset.0);
                     if skipped >= written.op.batch.count().into() || written.assignment.offset >= end {
@@ -75,9 +104,9 @@ impl AppliedView<'_> {
                     let contents = (written.assignment.offset.0..end.0).zip(stored.contents());
                     for (offset, content) in contents.skip(skipped as usize) {
                         let content = content.map_err(unreadable(index))?;
-                        let Some((at, resent)) = sent.next() else { return Ok(None) };
+                        let Some((at, resent)) = sent.next() else { return Ok(Comparison::Equal) };
                         if resent != Ok(content) || stored.topic() != batch.topic() {
-                            return Ok(Some((at, Offset(offset))));
+                            return Ok(Comparison::Different(at, Offset(offset)));
                         }
                         next = Offset(offset + 1);
                     }
@@ -86,7 +115,7 @@ impl AppliedView<'_> {
                 index += u64::from(next < end);
             }
         }
-        Ok(None)
+        Ok(Comparison::Equal)
     }
 }
 

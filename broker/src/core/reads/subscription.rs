@@ -19,7 +19,7 @@ use sequor_state::{
     state_machine::StateMachine,
     topics::topic::Topic,
 };
-use sequor_wal::{Index, injected_bugs::is_injected};
+use sequor_wal::{Index, ReadBlockingPolicy, injected_bugs::is_injected};
 
 use super::ReadResult;
 use crate::core::{
@@ -28,6 +28,7 @@ use crate::core::{
         chain_reader::{ChainKind, ChainRead, ChainReader},
         indexed_state_machine::AppliedView,
     },
+    replica::scan_fetch,
 };
 
 /// Maximum number of producer names that a subscription remembers having sent. Beyond that, it clears the set and sends
@@ -139,7 +140,7 @@ impl Subscription {
     }
 
     /// Returns the index at which to continue scanning, or `None` if the subscription is caught up or uses the index.
-    pub(super) fn next_entry(&self, applied: AppliedView<'_>) -> Option<Index> {
+    fn next_entry(&self, applied: AppliedView<'_>) -> Option<Index> {
         let at = || {
             self.scan_index
                 .unwrap_or_else(|| applied.state.offset_index().index_lower_bound(self.next_offset.0))
@@ -148,7 +149,8 @@ impl Subscription {
             .then(|| at().max(applied.log().first_index()))
     }
 
-    /// Returns the next committed records: about `bytes_max` bytes, but at least one batch.
+    /// Returns the next committed records: about `bytes_max` bytes, but at least one batch. Unless `wait` allows
+    /// blocking, a scan ends before the first entry that is not in memory.
     ///
     /// # Errors
     ///
@@ -158,6 +160,7 @@ impl Subscription {
         &mut self,
         applied: AppliedView<'_>,
         bytes_max: usize,
+        wait: ReadBlockingPolicy,
     ) -> Result<ReadResult, HaltReason> {
         if self.sent_names.len() > SENT_NAMES_MAX {
             self.sent_names.clear();
@@ -186,7 +189,10 @@ impl Subscription {
             is_full: false,
         };
         if !uses_index {
-            self.scan_index = Some(builder.scan(index.unwrap_or(applied.state.index() + 1))?);
+            let index = self.scan_index.insert(index.unwrap_or(applied.state.index() + 1));
+            if !builder.scan(index, wait)? && builder.delivery.next == next {
+                return Ok(ReadResult::NeedsDiskRead(vec![scan_fetch(applied.log(), *index)]));
+            }
         } else if next < end
             && let Err(fetch) = builder.add_chain(&mut self.chain_reader)?
         {
@@ -214,20 +220,22 @@ struct DeliveryBuilder<'a> {
 }
 
 impl DeliveryBuilder<'_> {
-    /// Adds the batches of the entries from `index` on. Returns the index at which the next delivery continues.
-    fn scan(&mut self, mut index: Index) -> Result<Index, HaltReason> {
+    /// Adds the batches of the entries from `index` on, and advances `index` to where the next delivery continues.
+    /// Returns `false` if the scan has stopped because that entry is not in memory.
+    fn scan(&mut self, index: &mut Index, wait: ReadBlockingPolicy) -> Result<bool, HaltReason> {
         let mut last = self.applied.state.index();
         if is_injected("follower-serves-uncommitted") && !self.applied.replica.is_leader() {
             (self.delivery.end, last) = (Offset(u64::MAX), self.applied.log().last_index());
         }
-        while self.delivery.next < self.delivery.end && index <= last && self.remaining_bytes > 0 {
-            self.add_entry(index)?;
+        while self.delivery.next < self.delivery.end && *index <= last && self.remaining_bytes > 0 {
+            let Some(data) = self.applied.data_at(*index, wait)? else { return Ok(false) };
+            self.add_entry(*index, &data)?;
             if self.is_full {
                 break;
             }
-            index += 1;
+            *index += 1;
         }
-        Ok(index)
+        Ok(true)
     }
 
     /// Adds the batches of the next chain of the filter's topic or producer.
@@ -293,9 +301,8 @@ impl DeliveryBuilder<'_> {
     }
 
     /// Adds the batches of one entry. Adjacent batches become one chunk.
-    fn add_entry(&mut self, index: Index) -> Result<(), HaltReason> {
+    fn add_entry(&mut self, index: Index, data: &Bytes) -> Result<(), HaltReason> {
         let undecodable = |cause| HaltReason::UndecodableEntry { index, cause };
-        let data = self.applied.data_at(index)?;
         if data.is_empty() {
             return Ok(());
         }

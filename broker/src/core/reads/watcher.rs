@@ -317,7 +317,7 @@ impl Watcher {
                 (self.next_revision, self.cursor, self.scan_index) = cached.end_position.clone();
                 Some(cached.changes.clone())
             }
-            (None, None) => self.changes_from_log(applied, &values, bytes_max, round)?,
+            (None, None) => self.changes_from_log(applied, &values, bytes_max, wait, round)?,
         };
         let fetches = values.into_fetches()?;
         if !fetches.is_empty() {
@@ -352,6 +352,7 @@ impl Watcher {
         applied: AppliedView<'_>,
         values: &LogValueReader<'_>,
         bytes_max: usize,
+        wait: ReadBlockingPolicy,
         round: u64,
     ) -> Result<Option<WatchBatch>, HaltReason> {
         let (kv, last) = (applied.machine().kv(), applied.state.index());
@@ -367,7 +368,11 @@ impl Watcher {
         let mut index = self.next_entry(applied).unwrap_or(last + 1);
         let mut scanned_bytes = 0;
         'log: while index <= last && self.next_revision <= kv.revision() && scanned_bytes < SCAN_BYTES_MAX {
-            let (bytes, effects) = applied.effects_at(index)?;
+            let Some((bytes, effects)) = applied.effects_at(index, wait)? else {
+                // The delivery ends here, and the scheduler loads this entry before the next one.
+                scanned_bytes = SCAN_BYTES_MAX;
+                break;
+            };
             scanned_bytes += bytes;
             for effect in effects {
                 let effect = effect?;

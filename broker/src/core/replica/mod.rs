@@ -45,7 +45,7 @@ use raft_configuration::{conf_change, conf_state, is_same_conf};
 use raft_node::RaftNode;
 pub(super) use raft_node::RaftOutput;
 use raft_storage::LogStorage;
-pub(super) use raft_storage::{EntryFetchRequest, from_raft, required_fetch};
+pub(super) use raft_storage::{EntryFetchRequest, SCAN_READ_AHEAD_BYTES, from_raft, scan_fetch};
 use round_trips::PeerRoundTrips;
 use sequor_protocol::{BrokerId, BrokerReadiness, ClockStatus, LeaderChanged, RaftRole};
 use sequor_state::{cluster::members::ClusterMembership, state_machine::StateMachine};
@@ -450,12 +450,12 @@ impl Replica {
         self.node.read_range(index, part, wait)
     }
 
-    /// Returns the next request for entries that must be read from disk for a follower, with its disk reads.
+    /// Returns the next request for entries that must be read from disk for Raft, with its disk reads.
     pub(super) fn take_fetch_request(&mut self) -> Option<(EntryFetchRequest, Vec<PrefetchTask>)> {
         self.node.storage_mut().take_fetch_request()
     }
 
-    /// Sends the entries that were read from disk for a follower.
+    /// Lets Raft continue with the entries that were read from disk for it.
     pub(super) fn handle_fetched(&mut self, wanted: EntryFetchRequest) {
         self.node.handle_fetched(wanted);
     }

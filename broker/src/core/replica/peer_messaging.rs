@@ -224,6 +224,10 @@ impl Replica {
         {
             return Ok(());
         }
+        // Raft ignores an append below its commit index, and the checksum of the next one covers this entry too.
+        if before.index < self.commit_index() && !self.log().is_position_in_memory(before.index) {
+            return Ok(());
+        }
         match self.node.log().position(before.index)? {
             Some(own) if own.term == before.log_term && own.chain != message.chain => {
                 Err(HaltReason::LogDiverged { index: own.index, expected: message.chain, found: own.chain })

@@ -4,12 +4,15 @@
 //!
 //! The entries that a lagging follower needs may be only on the leader's disk, and the core must not block on reading
 //! them. So the storage reports them as temporarily unavailable. Another thread reads them (`disk_reads.rs`), and then
-//! Raft requests them again.
+//! Raft requests them again. Committed entries wait for the disk in the same way before they are applied.
 //!
 //! The storage trait cannot report corrupt data, because Raft panics on most errors. So the storage keeps the error of
 //! a failed read and returns no entries. The core checks for that error before it sends anything, and halts.
 
-use std::{cell::RefCell, collections::BTreeSet};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+};
 
 use bytes::Bytes;
 use raft::{
@@ -26,24 +29,24 @@ pub(super) struct LogStorage {
     conf: ConfState,
     commit: Index,
     failure: RefCell<Option<ReadError>>,
-    /// Entries that Raft wants to send to followers, but that another thread must first read from disk.
+    /// Entries that Raft needs, but that another thread must first read from disk.
     pending_fetches: RefCell<Vec<EntryFetchRequest>>,
     /// The first index of each fetch that is pending or in flight.
     awaited_indexes: RefCell<BTreeSet<Index>>,
-    /// The first index of the disk read that just completed. If the OS has already evicted that entry from the page
-    /// cache, the core blocks on the disk.
-    fetched_index: Option<Index>,
+    /// The first index of the last completed fetch, until it is used. If the OS has already evicted that entry from the
+    /// page cache, the core blocks on the disk.
+    fetched_index: Cell<Option<Index>>,
 }
 
-/// A request to read the entries starting at `first_index` from disk, so that Raft can send them.
+/// A request to read the entries starting at `first_index` from disk, and the entry before them.
 #[derive(Debug)]
 pub(in crate::core) struct EntryFetchRequest {
     pub(super) first_index: Index,
     pub(super) context: GetEntriesContext,
 }
 
-/// Number of entries to read ahead for one message to a follower. The OS adds its own read-ahead.
-const READ_AHEAD_ENTRIES: Index = 16;
+/// Number of bytes that a sequential reader loads beyond the entry that it needs.
+pub(in crate::core) const SCAN_READ_AHEAD_BYTES: u64 = 1 << 20;
 
 impl LogStorage {
     /// Creates the storage for a recovered log. `commit` is the last index known to be committed. `conf` is the
@@ -59,22 +62,69 @@ impl LogStorage {
             failure,
             pending_fetches: wanted,
             awaited_indexes: awaited,
-            fetched_index: None,
+            fetched_index: Cell::new(None),
         }
     }
 
     /// Takes the next pending fetch request, and returns it with the disk reads that it needs.
     pub(super) fn take_fetch_request(&mut self) -> Option<(EntryFetchRequest, Vec<PrefetchTask>)> {
         let request = self.pending_fetches.get_mut().pop()?;
-        let before = request.first_index.saturating_sub(1).max(self.log.first_index());
-        let last = self.log.last_index().min(request.first_index + READ_AHEAD_ENTRIES);
-        Some((request, (before..=last).filter_map(|index| required_fetch(&self.log, index)).collect()))
+        let missing =
+            (request.first_index - 1..=request.first_index).filter(|index| !self.log.is_in_memory(*index));
+        Some((request, missing.map(|index| scan_fetch(&self.log, index)).collect()))
     }
 
-    /// Records that the entries starting at `from` were just read into memory. Replaces the value of the previous call.
-    pub(super) fn set_fetched(&mut self, from: Option<Index>) {
-        from.map(|from| self.awaited_indexes.get_mut().remove(&from));
-        self.fetched_index = from;
+    /// Records that the entries starting at `from` were just read into memory.
+    pub(super) fn set_fetched(&mut self, from: Index) {
+        self.awaited_indexes.get_mut().remove(&from);
+        self.fetched_index.set(Some(from));
+    }
+
+    /// Returns whether the entries starting at `from` are being read from disk.
+    pub(super) fn is_fetching(&self, from: Index) -> bool {
+        self.awaited_indexes.borrow().contains(&from)
+    }
+
+    /// Returns whether the core may now read the chained checksum before the entry `next`, which an append carries. If
+    /// not, requests a disk read.
+    pub(super) fn prepare_empty_append(&self, next: Index) -> bool {
+        let is_ready = self.take_fetched(next) || self.log.is_position_in_memory(next - 1);
+        if !is_ready {
+            self.request_fetch(next, GetEntriesContext::empty(true));
+        }
+        is_ready
+    }
+
+    fn take_fetched(&self, from: Index) -> bool {
+        self.fetched_index.get() == Some(from) && self.fetched_index.take().is_some()
+    }
+
+    fn request_fetch(&self, first_index: Index, context: GetEntriesContext) {
+        if self.awaited_indexes.borrow_mut().insert(first_index) {
+            self.pending_fetches.borrow_mut().push(EntryFetchRequest { first_index, context });
+        }
+    }
+
+    /// Reads those entries at the start of `low..high` that are in memory. Returns `None` if there is none. An append
+    /// also needs the entry before them.
+    fn resident_entries(
+        &self,
+        low: Index,
+        high: Index,
+        bytes_max: u64,
+        is_append: bool,
+    ) -> Result<Option<Vec<Entry>>, ReadError> {
+        let was_fetched = self.take_fetched(low);
+        if is_append && !was_fetched && !self.log.is_position_in_memory(low - 1) {
+            return Ok(None);
+        }
+        match self.log.entries_with(low..high, bytes_max, ReadBlockingPolicy::Never) {
+            Err(ReadError::NotInMemory { .. }) if was_fetched => {
+                self.log.entries(low, high, bytes_max).map(Some)
+            }
+            Err(ReadError::NotInMemory { .. }) => Ok(None),
+            entries => entries.map(Some),
+        }
     }
 
     /// Takes the error of the first failed read, if any. The broker must then stop.
@@ -104,15 +154,22 @@ impl Storage for LogStorage {
         bytes_max: impl Into<Option<u64>>,
         context: GetEntriesContext,
     ) -> raft::Result<Vec<RaftEntry>> {
-        if context.can_async() && self.fetched_index != Some(low) && required_fetch(&self.log, low).is_some()
-        {
-            if self.awaited_indexes.borrow_mut().insert(low) {
-                self.pending_fetches.borrow_mut().push(EntryFetchRequest { first_index: low, context });
+        let entries = match bytes_max.into() {
+            Some(bytes_max) => self.resident_entries(low, high, bytes_max, context.can_async()),
+            // Before an election, Raft searches the unapplied entries for membership changes, and must see them all.
+            None => self.log.entries(low, high, u64::MAX).map(Some),
+        };
+        match entries {
+            Ok(Some(entries)) => Ok(entries.into_iter().map(to_raft).collect()),
+            Ok(None) if context.can_async() => {
+                self.request_fetch(low, context);
+                Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable))
             }
-            return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
-        }
-        match self.log.entries(low, high, bytes_max.into().unwrap_or(u64::MAX)) {
-            Ok(entries) => Ok(entries.into_iter().map(to_raft).collect()),
+            // Raft accepts no error for committed entries, but it requests them again for the next `Ready`.
+            Ok(None) => {
+                self.request_fetch(low, GetEntriesContext::empty(true));
+                Ok(Vec::new())
+            }
             Err(error) => {
                 // Raft would panic on an error, so record the error and return no entries. The core halts before it
                 // sends any resulting message.
@@ -140,10 +197,9 @@ impl Storage for LogStorage {
     }
 }
 
-/// Returns the disk read needed before this entry can be read without blocking, or `None` if the entry is in memory.
-pub(in crate::core) fn required_fetch(log: &Log, index: Index) -> Option<PrefetchTask> {
-    let probe = log.read_range(index, 0..usize::MAX, ReadBlockingPolicy::Never);
-    matches!(probe, Err(ReadError::NotInMemory { .. })).then(|| log.prefetch_task(index, 0..usize::MAX))
+/// Returns the disk read for a sequential reader whose next entry, at `index`, is not in memory.
+pub(in crate::core) fn scan_fetch(log: &Log, index: Index) -> PrefetchTask {
+    log.prefetch_task(index, 0..usize::MAX).with_read_ahead(SCAN_READ_AHEAD_BYTES)
 }
 
 /// Returns the highest index that must be committed: `commit`, or a later membership change that is followed by another

@@ -266,9 +266,7 @@ impl SimMachine {
         self.corruption.clear_vote();
         self.older_vote = self.disk.image(VOTE_FILE).unwrap_or_default();
         self.boot += 1;
-        // On every second start, reads miss the page cache for as long as the broker runs. This is disabled with
-        // time-based retention, which could then never read an entry's timestamp.
-        self.disk.set_cold(self.boot.is_multiple_of(2) && self.config.retention.age_ms.is_none());
+        self.evict_page_cache();
         self.newest_checkpoint = start.index();
         assert!(
             log.first_index() <= start.log_start_upper_bound(),
@@ -566,6 +564,11 @@ impl SimMachine {
             || self.pending_checkpoint.is_some()
     }
 
+    /// Empties the page cache, in every second run of the broker. In the others, all pages are resident.
+    fn evict_page_cache(&self) {
+        self.disk.set_cold(self.boot.is_multiple_of(2));
+    }
+
     /// Returns whether disk reads are pending.
     pub(in crate::sim) fn is_reading(&self) -> bool {
         !self.disk_reads.is_empty()
@@ -575,13 +578,15 @@ impl SimMachine {
     /// files. Returns whether a preallocation or a read completed, so that the core needs another iteration.
     pub(in crate::sim) fn run_background_tasks(&mut self, now: MonotonicTime) -> Result<bool, SyncError> {
         let local = self.clock.read(now);
-        let Some(core) = self.core.as_mut() else { return Ok(false) };
-        let did_work = !self.preallocate_tasks.is_empty()
-            || !self.disk_reads.is_empty()
-            || !self.backup_reads.is_empty();
-        for disk_read in self.disk_reads.drain(..) {
-            core.handle_disk_read(&disk_read.run());
+        let completions: Vec<_> = self.disk_reads.drain(..).map(|disk_read| disk_read.run()).collect();
+        // Sometimes the pages are evicted again before the core has used them.
+        if now.0.is_multiple_of(3) {
+            self.evict_page_cache();
         }
+        let Some(core) = self.core.as_mut() else { return Ok(false) };
+        let did_work =
+            !self.preallocate_tasks.is_empty() || !completions.is_empty() || !self.backup_reads.is_empty();
+        completions.iter().for_each(|completion| core.handle_disk_read(completion));
         for backup_read in self.backup_reads.drain(..) {
             core.handle_backup_read(local, backup_read.run());
         }

@@ -13,6 +13,8 @@
 //! Trailing zeros in a sector take no memory, and neither does a deleted file that is no longer open, so the log of a
 //! simulated month fits in memory.
 
+mod page_cache;
+
 use std::{
     collections::BTreeMap,
     io,
@@ -21,6 +23,8 @@ use std::{
 };
 
 use bytes::Bytes;
+use page_cache::ColdPageCache;
+pub use page_cache::ColdReadCounters;
 
 use super::{Disk, FixedSizeFile, PAGE_BYTES, SECTOR_BYTES_MIN, SMALL_FILE_BYTES_MAX, check_range};
 use crate::IoPriority;
@@ -64,8 +68,8 @@ struct DiskState {
     /// Whether an injected fault has fired. Every operation then fails until a crash or a kill.
     is_down: bool,
     is_full: bool,
-    /// Whether the page cache is cold, so that non-blocking reads fail.
-    is_cold: bool,
+    /// The resident pages; `None` means all.
+    page_cache: Option<ColdPageCache>,
 }
 
 type FileId = usize;
@@ -197,9 +201,15 @@ impl MemoryDisk {
         self.lock().is_full = is_full;
     }
 
-    /// Sets whether the page cache is cold. Non-blocking reads then find nothing in memory.
+    /// Empties the page cache, or makes all pages resident. A page enters a cold cache when it is read or written.
     pub fn set_cold(&self, is_cold: bool) {
-        self.lock().is_cold = is_cold;
+        self.lock().page_cache = is_cold.then(ColdPageCache::default);
+    }
+
+    /// Returns what was read from the disk since the last call of [`Self::set_cold`].
+    #[must_use]
+    pub fn cold_reads(&self) -> ColdReadCounters {
+        self.lock().page_cache.as_ref().map(|cache| cache.counters).unwrap_or_default()
     }
 
     /// Returns whether an injected fault has fired. Every operation then fails until a crash or a kill.
@@ -565,7 +575,11 @@ impl FixedSizeFile for MemoryRegion {
     fn write_at(&self, position: u64, chunks: &[Bytes]) -> io::Result<()> {
         let content = chunks.concat();
         let at = self.check(position, content.len())?;
-        self.lock()?.write(self.id, at, &content)
+        let mut state = self.lock()?;
+        if let Some(cache) = &mut state.page_cache {
+            cache.insert(self.id, position, content.len() as u64);
+        }
+        state.write(self.id, at, &content)
     }
 
     fn append_at(&self, position: u64, chunks: &[Bytes]) -> io::Result<()> {
@@ -581,7 +595,11 @@ impl FixedSizeFile for MemoryRegion {
 
     fn read(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
         let at = self.check(position, bytes)?;
-        Ok(self.lock()?.files[self.id].read(at, bytes).into())
+        let mut state = self.lock()?;
+        if let Some(cache) = &mut state.page_cache {
+            cache.counters.page_faults += cache.insert(self.id, position, bytes as u64);
+        }
+        Ok(state.files[self.id].read(at, bytes).into())
     }
 
     fn read_into(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
@@ -590,8 +608,18 @@ impl FixedSizeFile for MemoryRegion {
         Ok(())
     }
 
-    fn is_in_memory(&self, _position: u64, _bytes: u64) -> bool {
-        self.lock().is_ok_and(|state| !state.is_cold)
+    fn load(&self, position: u64, bytes: u64) {
+        if let Ok(mut state) = self.lock()
+            && let Some(cache) = &mut state.page_cache
+        {
+            let pages = cache.insert(self.id, position, bytes.min(self.bytes.saturating_sub(position)));
+            cache.counters.loaded_bytes += pages * PAGE_BYTES as u64;
+        }
+    }
+
+    fn resident_bytes(&self, position: u64, bytes: u64) -> u64 {
+        let Ok(state) = self.lock() else { return bytes };
+        state.page_cache.as_ref().map_or(bytes, |cache| cache.resident_bytes(self.id, position, bytes))
     }
 }
 

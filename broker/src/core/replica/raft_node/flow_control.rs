@@ -105,6 +105,10 @@ impl RaftNode {
         let Some(log_term) = self.term_of(index).filter(|_| index + 1 >= self.log().first_index()) else {
             return;
         };
+        if !self.raw.raft.store().prepare_empty_append(index + 1) {
+            // The next heartbeat response causes another attempt.
+            return;
+        }
         let (from, term, commit) = (self.raw.raft.id, self.term(), self.commit_index());
         let mut append = Message { to, from, term, index, log_term, commit, ..Message::default() };
         append.set_msg_type(MessageType::MsgAppend);

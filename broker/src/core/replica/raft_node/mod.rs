@@ -27,7 +27,7 @@ use std::{collections::VecDeque, fmt, ops::Range};
 use bytes::Bytes;
 use raft::{
     Config, GetEntriesContext, RawNode, ReadOnlyOption, StateRole,
-    eraftpb::{ConfChangeV2, ConfState, Entry as RaftEntry, EntryType, Message, MessageType},
+    eraftpb::{ConfChangeV2, ConfState, Entry as RaftEntry, EntryType, HardState, Message, MessageType},
 };
 use rand_chacha::{
     ChaCha8Rng,
@@ -76,6 +76,8 @@ pub(super) struct RaftNode {
     timeout_term_and_role: (Term, StateRole),
     election_timeout_ticks: usize,
     unpersisted: VecDeque<UnpersistedReady>,
+    /// The term, vote and commit index as of the last `Ready`.
+    staged_hard_state: HardState,
     in_flight: InFlightAppends,
     /// A random ID of this run of the process, so that a response to a ReadIndex request from before a restart is not
     /// mistaken for a current one.
@@ -134,6 +136,7 @@ impl RaftNode {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let boot_id = random.next_u64();
         let mut node = Self {
+            staged_hard_state: raw.raft.hard_state(),
             raw,
             timing,
             ticks: 0,
@@ -500,14 +503,13 @@ impl RaftNode {
         self.adjust_in_flight_limits();
     }
 
-    /// Lets Raft send the entries that were read from disk for it.
+    /// Lets Raft send or apply the entries that were read from disk for it.
     pub(super) fn handle_fetched(
         &mut self,
         EntryFetchRequest { first_index: from, context }: EntryFetchRequest,
     ) {
-        self.storage_mut().set_fetched(Some(from));
+        self.storage_mut().set_fetched(from);
         self.raw.on_entries_fetched(context);
-        self.storage_mut().set_fetched(None);
     }
 
     /// Returns the applied index that was last reported to Raft.
@@ -522,7 +524,15 @@ impl RaftNode {
 
     /// Returns whether Raft has pending output (a `Ready`) for the core.
     pub(super) fn has_work(&self) -> bool {
-        self.raw.has_ready()
+        let raft = &self.raw.raft;
+        if !raft.store().is_fetching(self.applied_index() + 1) {
+            return self.raw.has_ready();
+        }
+        // The committed entries wait for the disk, so only Raft's other output counts.
+        !raft.msgs.is_empty()
+            || !raft.read_states.is_empty()
+            || !raft.raft_log.unstable_entries().is_empty()
+            || raft.hard_state() != self.staged_hard_state
     }
 
     /// Returns Raft's next output for the core, or `None` if there is none. On return, everything that Raft needs
@@ -535,7 +545,7 @@ impl RaftNode {
         if let Some(error) = self.storage_mut().take_failure() {
             return Err(error);
         }
-        if !self.raw.has_ready() {
+        if !self.has_work() {
             return Ok(None);
         }
         let mut ready = self.raw.ready();
@@ -576,6 +586,7 @@ impl RaftNode {
                 log.set_vote(vote);
             }
             log.set_commit(hard_state.commit);
+            self.staged_hard_state.clone_from(hard_state);
         }
         Ok(())
     }
