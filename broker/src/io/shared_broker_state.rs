@@ -46,7 +46,7 @@ use super::{
     },
     storage::data_loss_marker,
     tls::{
-        certificate::{common_name, expiry_time},
+        certificate::{chain_expiry_time, common_name},
         credentials::{Credentials, CredentialsWatch},
     },
 };
@@ -259,7 +259,7 @@ impl Broker {
         let id = registered.inspect_err(|_| {
             self.record_rejection(ConnectionRejectReason::QuotaExceeded, impersonates.unwrap_or(&name));
         })?;
-        let certificate = (chain.first().and_then(expiry_time).unwrap_or(0), name);
+        let certificate = (chain_expiry_time(chain).unwrap_or(0), name);
         *self.certificates.borrow_mut().entry(certificate.clone()).or_default() += 1;
         Ok(ConnectedClient { broker: Rc::clone(self), id, certificate })
     }

@@ -18,6 +18,20 @@ pub fn expiry_time(certificate: &CertificateDer<'_>) -> Option<u64> {
     Some(validity.not_after.to_unix_duration().as_secs())
 }
 
+/// Returns the last second in which all certificates of a chain are valid, as Unix time, or `None` if none of them can
+/// be parsed.
+#[must_use]
+pub fn chain_expiry_time(chain: &[CertificateDer<'_>]) -> Option<u64> {
+    chain.iter().filter_map(expiry_time).min()
+}
+
+/// Returns the last second in which any of these CAs is valid, as Unix time, or `None` if none of them can be parsed.
+/// During a rotation, a CA file has the old CA next to its successor.
+#[must_use]
+pub fn ca_expiry_time(authorities: &[CertificateDer<'_>]) -> Option<u64> {
+    authorities.iter().filter_map(expiry_time).max()
+}
+
 /// Returns the common name of the subject, or `None` unless it has exactly one, encoded as UTF-8 or a subset of it.
 #[must_use]
 pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {

@@ -14,11 +14,12 @@ mod path_mtu;
 
 use std::{
     collections::BTreeMap,
+    path::Path,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
-use sequor_broker::io::tls::certificate::expiry_time;
+use sequor_broker::io::tls::certificate::{ca_expiry_time, chain_expiry_time};
 use sequor_cli_common::{
     cluster_status::{self, BrokerStatusRow, KnownBrokers, with_round_trips},
     connection,
@@ -32,7 +33,7 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    BrokerConnectionError, CarrierKind, Client, Config, ConnectError, RelayRoute,
+    BrokerConnectionError, CarrierKind, Client, ConnectError, RelayRoute,
     protocol::{
         BrokerHealth, BrokerId, BrokerReadiness, CertificateKind, Member, OperationPanicCount, ResourceUsage,
         SegmentRetentionReason,
@@ -118,7 +119,7 @@ pub(crate) async fn run(args: CheckArgs, global: &GlobalArgs) -> Result<(), CliE
 async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport, CliError> {
     let mut config = connection::config(global)?;
     let timeout = cluster_status::shorten_timeouts(&mut config);
-    let mut findings = check_own_certificates(&config, args.expiry_days);
+    let mut findings = check_own_certificates(&config.tls.cert, &config.tls.ca, args.expiry_days);
     let summary = match Client::connect(&config).await {
         Ok(client) => {
             let members = KnownBrokers::discover(&client, timeout).await?;
@@ -447,16 +448,20 @@ fn check_apply_lag(rows: &[BrokerStatusRow], commit_index: u64) -> Vec<Finding> 
 }
 
 /// Checks the expiry of the certificates that this client uses.
-fn check_own_certificates(config: &Config, days: u64) -> Vec<Finding> {
+fn check_own_certificates(chain: &Path, ca: &Path, days: u64) -> Vec<Finding> {
+    let read = |path| -> Vec<_> {
+        CertificateDer::pem_file_iter(path).into_iter().flatten().map_while(Result::ok).collect()
+    };
     let files = [
-        ("the certificate of this client", &config.tls.cert, "`sequor certs renew` issues a new one"),
-        ("the broker CA that this client trusts", &config.tls.ca, "see docs/access.md"),
+        (
+            "the certificate of this client",
+            chain_expiry_time(&read(chain)),
+            "`sequor certs renew` issues a new one",
+        ),
+        ("the broker CA that this client trusts", ca_expiry_time(&read(ca)), "see docs/access.md"),
     ];
-    let check_file = |(subject, path, advice)| {
-        let certificates = CertificateDer::pem_file_iter(path).ok()?;
-        // During a CA rotation, the file contains both the old and the new CA.
-        let last = certificates.filter_map(|certificate| expiry_time(&certificate.ok()?)).max()?;
-        check_expiry(subject, last, now_s(), days, advice)
+    let check_file = |(subject, expires_s, advice): (_, Option<u64>, _)| {
+        check_expiry(subject, expires_s?, now_s(), days, advice)
     };
     files.into_iter().filter_map(check_file).collect()
 }
@@ -630,6 +635,21 @@ mod tests {
         assert_eq!(check(999_999_999), Some(Severity::Critical));
         assert_eq!(check(1_000_000_000 + 30 * DAY_S - 1), Some(Severity::Warning));
         assert_eq!(check(1_000_000_000 + 30 * DAY_S), None);
+    }
+
+    #[test]
+    fn chain_expires_with_its_earliest_certificate_and_a_ca_file_with_its_latest() {
+        let pem = |year| {
+            let mut params = rcgen::CertificateParams::default();
+            params.not_after = rcgen::date_time_ymd(year, 1, 1);
+            params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem()
+        };
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for years in [[2020, 2200], [2200, 2020]] {
+            std::fs::write(&file, years.map(pem).concat()).unwrap();
+            let findings = check_own_certificates(file.path(), file.path(), 30);
+            assert_eq!(messages(findings), ["CRITICAL the certificate of this client has expired"]);
+        }
     }
 
     #[test]
