@@ -284,3 +284,22 @@ fn oversized_decompressed_length_is_rejected_before_allocating() {
         "{rejection:?}"
     );
 }
+
+#[test]
+fn first_record_can_be_removed_from_a_full_batch_whose_other_timestamps_are_far_apart() {
+    const TWENTY_DAYS_MS: i64 = 20 * 86_400_000;
+    for codec in [CompressionCodec::None, CompressionCodec::Lz4] {
+        let mut builder = BatchBuilder::new().with_codec(codec).with_topic(Some("audit".into()));
+        builder.push_value(None, b"a secret", 0).unwrap();
+        for timestamp in [TWENTY_DAYS_MS, -TWENTY_DAYS_MS].into_iter().cycle().take(BATCH_RECORDS_MAX - 1) {
+            builder.push_value(None, b"8 bytes.", timestamp).unwrap();
+        }
+        let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(5))).unwrap();
+        let rest = Batch::parse(batch.without_first(1).unwrap()).unwrap();
+        assert_eq!((rest.first_sequence(), rest.is_compressed()), (Sequence(6), batch.is_compressed()));
+        let rest = rest.decompressed().unwrap();
+        assert_eq!(rest.verify_digest(), Ok(()));
+        assert!(rest.records().eq(batch.decompressed().unwrap().records().skip(1)));
+        assert_eq!(batch.without_first(batch.count()), None);
+    }
+}

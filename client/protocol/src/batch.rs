@@ -171,17 +171,34 @@ impl Batch {
     }
 
     /// Returns a batch with the same records except the first `count`, or `None` if none remains or one is malformed.
-    /// The records keep their sequence numbers.
+    /// The records keep their sequence numbers. The base timestamp stays too, because another one could widen the
+    /// timestamps beyond the size limit of a batch.
     #[must_use]
     pub fn without_first(&self, count: u32) -> Option<Bytes> {
-        let codec = if self.is_compressed() { CompressionCodec::Lz4 } else { CompressionCodec::None };
-        let mut rest = BatchBuilder::new().with_codec(codec).with_topic(self.topic().map(Arc::from));
-        for record in self.decompressed().ok()?.records().skip(count as usize) {
-            let record = record.ok()?;
-            rest.push_parts(record.parts(), record.timestamp).ok()?;
-        }
+        let remaining = self.count().checked_sub(count).filter(|remaining| *remaining > 0)?;
+        let plain = self.decompressed().ok()?;
+        let removed = plain.contents().take(count as usize);
+        let removed_bytes = removed.map(|content| content.ok().map(<[u8]>::len)).sum::<Option<usize>>()?;
+        let records = &plain.bytes[HEADER_BYTES + removed_bytes..plain.records_end()];
+        let compressed = self.is_compressed().then(|| compression::compress(records)).flatten();
+        let trailer_start =
+            plain.records_end() + count as usize * plain.timestamp_encoding().bytes_per_record();
+
+        let header = if compressed.is_some() { &self.bytes } else { &plain.bytes };
+        let mut bytes = [
+            &header[..HEADER_BYTES],
+            compressed.as_deref().unwrap_or(records),
+            &plain.bytes[trailer_start..],
+        ]
+        .concat();
+        let length = bytes.len() as u32;
         let first = self.first_sequence().plus(count.into());
-        (!rest.is_empty()).then(|| rest.seal(self.producer(), self.epoch(), first))
+        bytes[LENGTH_OFFSET..COUNT_OFFSET].copy_from_slice(&length.to_le_bytes());
+        bytes[COUNT_OFFSET..PRODUCER_OFFSET].copy_from_slice(&remaining.to_le_bytes());
+        bytes[SEQUENCE_OFFSET..TIMESTAMP_OFFSET].copy_from_slice(&first.0.to_le_bytes());
+        bytes[DIGEST_OFFSET..HEADER_BYTES].copy_from_slice(&digest(records, self.topic()));
+        write_checksum(&mut bytes);
+        Some(bytes.into())
     }
 
     /// Returns whether `is_wanted` accepts the index and key of any record. The batch must be uncompressed. Only the

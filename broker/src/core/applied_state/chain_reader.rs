@@ -48,9 +48,11 @@ impl ChainedBatch {
     /// Returns the batch as it is stored, but without its records before the topic offset `first`.
     pub(super) fn stored_from(&self, first: Offset) -> Bytes {
         let count = first.0.saturating_sub(self.first.0);
-        let Some(batch) = (count > 0).then(|| self.batch.without_first(count as u32)).flatten() else {
+        if count == 0 {
             return self.stored.clone();
-        };
+        }
+        let batch = self.batch.without_first(count as u32);
+        let batch = batch.expect("the leader has validated the records, and the last one is not trimmed");
         let topic = self.position.topic.map(|topic| TopicPosition { offset: first, ..topic });
         let position = BatchPosition { offset: self.position.offset.plus(count), topic, ..self.position };
         StoredBatch { position, first_unacked: self.batch.first_sequence(), batch }.to_bytes()
