@@ -167,3 +167,66 @@ fn without_retention_a_removed_record_stays_until_the_advised_trim() {
     quiet.wait_for_erasure("events");
     assert_eq!(quiet.disks_with("removed value"), 0);
 }
+
+/// Returns a cluster whose topic `audit` has one extent of 12 batches, written an hour apart.
+fn cluster_with_one_extent(is_relocated: bool) -> QuietCluster {
+    let age_ms = is_relocated.then_some(HOUR_MS);
+    let mut quiet = QuietCluster::start(RetentionPolicy { bytes: None, age_ms });
+    quiet.change("audit", TopicChange::Create(TopicRetention::FOREVER));
+    for _ in 0..12 {
+        quiet.wait(HOUR_MS);
+        quiet.append("audit", &["value"]);
+    }
+    assert_eq!(quiet.cluster.core(1).log().first_index() > 1, is_relocated);
+    quiet
+}
+
+impl QuietCluster {
+    fn set_limits(&mut self, topic: &str, age_ms: Option<u64>, bytes: Option<u64>) {
+        let id = self.cluster.core(1).state().topics().get(topic).unwrap().id();
+        self.change(topic, TopicChange::SetRetention(id, TopicRetention::Own { age_ms, bytes }));
+    }
+
+    /// Returns the topic offsets of the batches that a reader gets, once the leader has applied the retention.
+    fn readable(&mut self, topic: &str) -> Vec<u64> {
+        self.cluster.advance_ticks(20);
+        assert_eq!(self.cluster.cores[0].state().hash(), self.cluster.cores[1].state().hash());
+        let core = self.cluster.core(1);
+        let first = core.state().topics().get(topic).unwrap().first();
+        let mut reader = Subscription::filtered(first, RecordFilter::topic(topic));
+        let mut offsets = Vec::new();
+        while let Some(delivery) = core.deliver(&mut reader, 1 << 20).unwrap() {
+            offsets
+                .extend(delivery.batches().map(|stored| stored.unwrap().position.topic_offset().unwrap().0));
+        }
+        offsets
+    }
+}
+
+#[test]
+fn lowered_age_limit_applies_to_earlier_records_in_steps_of_an_eighth() {
+    for is_relocated in [false, true] {
+        let mut quiet = cluster_with_one_extent(is_relocated);
+        quiet.set_limits("audit", Some(200 * MINUTE_MS), None);
+        for first in 8..=12 {
+            assert_eq!(quiet.readable("audit"), Vec::from_iter(first..12));
+            quiet.wait(HOUR_MS);
+        }
+    }
+}
+
+#[test]
+fn lowered_size_limit_applies_to_earlier_records_in_steps_of_one_batch() {
+    for is_relocated in [false, true] {
+        let mut quiet = cluster_with_one_extent(is_relocated);
+        let batch_bytes = quiet.cluster.core(1).state().topics().get("audit").unwrap().bytes() / 12;
+        quiet.set_limits("audit", None, Some(5 * batch_bytes + 1));
+        for first in 6..=12 {
+            assert_eq!(quiet.readable("audit"), Vec::from_iter(first..first + 6));
+            let applied = quiet.cluster.core(1).applied_index();
+            quiet.cluster.advance_ticks(5);
+            assert_eq!(quiet.cluster.core(1).applied_index(), applied, "the leader has stopped splitting");
+            quiet.append("audit", &["value"]);
+        }
+    }
+}

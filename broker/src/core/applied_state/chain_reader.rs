@@ -8,7 +8,10 @@ use bytes::Bytes;
 use sequor_protocol::{
     BatchLocation, BatchPosition, Offset, Rejection, StoredBatch, TopicPosition, batch::Batch,
 };
-use sequor_state::topics::{extent::Extent, topic::Topic};
+use sequor_state::{
+    ops::ExtentBatch,
+    topics::{extent::Extent, topic::Topic},
+};
 use sequor_wal::{Index, Log, PrefetchTask, ReadError};
 
 use super::indexed_state_machine::AppliedView;
@@ -37,14 +40,26 @@ pub(in crate::core) struct ChainedBatch {
     pub(in crate::core) first: Offset,
     pub(in crate::core) position: BatchPosition,
     pub(in crate::core) batch: Batch,
-    /// The entry that holds this copy of the batch.
-    pub(in crate::core) index: Index,
+    /// The location that holds this copy of the batch, without the batches after it.
+    location: BatchLocation,
     /// The prefix and the batch, as stored.
     pub(in crate::core) stored: Bytes,
     previous: Option<BatchLocation>,
 }
 
 impl ChainedBatch {
+    /// Describes a batch of a topic for the split of its extent.
+    pub(super) fn to_extent_batch(&self) -> ExtentBatch {
+        ExtentBatch {
+            start: self.first,
+            log_offset: self.position.offset,
+            count: self.batch.count(),
+            bytes: self.stored.len() as u32,
+            written_ms: self.position.topic.expect("the chain is that of a topic").written_ms,
+            chain_end: self.location,
+        }
+    }
+
     /// Returns the batch as it is stored, but without its records before the topic offset `first`.
     pub(super) fn stored_from(&self, first: Offset) -> Bytes {
         let count = first.0.saturating_sub(self.first.0);
@@ -185,11 +200,11 @@ impl ChainReader {
         Ok(self.read_extent(applied, topic, extent)?.map(|batches| {
             let found =
                 batches.iter().find(|it| it.position.offset.plus(it.batch.count().into()) > log_offset);
-            let ChainedBatch { first, position, index, .. } =
+            let ChainedBatch { first, position, location, .. } =
                 found.expect("the extent ends after the offset");
             let skipped =
                 log_offset.0.saturating_sub(position.offset.0).max(topic.first().0.saturating_sub(first.0));
-            (first.plus(skipped), position.offset.plus(skipped), *index)
+            (first.plus(skipped), position.offset.plus(skipped), location.index)
         }))
     }
 }
@@ -214,7 +229,7 @@ fn decode(kind: ChainKind, location: BatchLocation, mut data: Bytes) -> Result<V
             first,
             position,
             batch: Batch::parse(batch)?,
-            index: location.index,
+            location: BatchLocation { bytes: location.bytes - data.len() as u32, ..location },
             stored,
             previous,
         });

@@ -181,7 +181,10 @@ impl AppliedState {
             };
             applied.map_err(|cause| HaltReason::Mismatch { index, cause })?;
             on_effect(&effect, &self.machine);
-            may_remove_records |= matches!(effect, EntryEffect::ChangeTopic(_) | EntryEffect::TrimTopic(_));
+            may_remove_records |= matches!(
+                effect,
+                EntryEffect::ChangeTopic(_) | EntryEffect::TrimTopic(_) | EntryEffect::SplitExtent(_)
+            );
             relocated_bytes += match &effect {
                 EntryEffect::RelocateValues(done) => done.op.values.len(),
                 EntryEffect::RelocateRecords(done) => done.op.batches.len(),

@@ -1,16 +1,16 @@
 //! Decides where the leader trims topics (`sequor_state::ops::TrimTopic`): at their age limits, and where the log is to
-//! be trimmed.
+//! be trimmed. It also splits the extents that are too large for a lowered limit.
 
 use sequor_protocol::TopicRetention;
 use sequor_state::{
-    ops::{Operation, TrimTopic},
+    ops::{Operation, SplitExtent, TrimTopic},
     state_machine::StateMachine,
     topics::topic::Topic,
 };
 use sequor_wal::ReadError;
 
 use super::{
-    chain_reader::{ChainRead, ChainReader},
+    chain_reader::{ChainRead, ChainReader, ChainedBatch},
     indexed_state_machine::AppliedView,
 };
 use crate::core::{
@@ -48,7 +48,7 @@ impl TopicTrimmer {
                 break;
             }
             match self.next_trim(applied, (head, log_time_ms), name, topic)? {
-                Ok(trim) => operations.push(Operation::TrimTopic(trim)),
+                Ok(operation) => operations.push(operation),
                 Err(fetch) => {
                     self.is_reading_disk = true;
                     reads.wait_for_disk(DiskReadWaiter::TopicTrim, vec![fetch]);
@@ -63,14 +63,14 @@ impl TopicTrimmer {
         self.is_reading_disk = false;
     }
 
-    /// Returns the next trim of a topic that is due. It removes whole extents, or else a part of the oldest one.
+    /// Returns the next trim of a topic that is due. It removes whole extents, or else trims or splits the oldest.
     fn next_trim(
         &mut self,
         applied: AppliedView<'_>,
         (head, log_time_ms): (&StateMachine, u64),
         name: &str,
         topic: &Topic,
-    ) -> ChainRead<TrimTopic> {
+    ) -> ChainRead<Operation> {
         let expired = topic.extents_from(topic.first()).take(EXTENTS_PER_TRIM_MAX).take_while(|extent| {
             match topic.retention() {
                 TopicRetention::Log => extent.end_log_offset <= head.trim_target(),
@@ -82,14 +82,18 @@ impl TopicTrimmer {
         let name = name.to_owned();
         if let Some(last) = expired.last() {
             applied.work_units.update(|units| units + EXTENTS_PER_TRIM_MAX);
-            return Ok(Ok(TrimTopic { name, before: last.end, located_at: None }));
+            return Ok(Ok(Operation::TrimTopic(TrimTopic { name, before: last.end, located_at: None })));
         }
         let oldest = topic.oldest().expect("a topic that is due has records");
+        if topic.retention() != TopicRetention::Log {
+            return Ok(self.reader.read_extent(applied, topic, oldest)?.map(|batches| {
+                let batches: Vec<_> = batches.iter().map(ChainedBatch::to_extent_batch).collect();
+                Operation::SplitExtent(SplitExtent::new(name, topic, &batches, log_time_ms))
+            }));
+        }
         let found = self.reader.find_log_offset(applied, (topic, oldest), head.trim_target())?;
-        Ok(found.map(|(before, log_offset, index)| TrimTopic {
-            name,
-            before,
-            located_at: Some((log_offset, index)),
+        Ok(found.map(|(before, log_offset, index)| {
+            Operation::TrimTopic(TrimTopic { name, before, located_at: Some((log_offset, index)) })
         }))
     }
 }

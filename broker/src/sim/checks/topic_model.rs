@@ -99,6 +99,21 @@ impl ModelTopic {
         Some((batch, batch.position.offset.plus(offset.0 - batch.topic_offsets().start.0)))
     }
 
+    /// Returns the earliest log time from which the age of a batch may count. For a batch that is older than the
+    /// retention, the leader may derive it from a later batch and the wall-clock time between the two.
+    fn age_start_ms(&self, batch: &ModelBatch) -> u64 {
+        if batch.appended_in > self.retention_set_in {
+            return batch.log_time_ms;
+        }
+        let written_ms = |batch: &ModelBatch| batch.position.topic.map_or(0, |topic| topic.written_ms);
+        let later = self.batches_from(batch.topic_offsets().start).iter();
+        later
+            .map(|later| {
+                later.log_time_ms.saturating_sub(written_ms(later).saturating_sub(written_ms(batch)))
+            })
+            .fold(batch.log_time_ms, u64::min)
+    }
+
     fn trim(&mut self, before: Offset) {
         self.first = before.max(*self.first.start())..=before.max(*self.first.end());
     }
@@ -181,6 +196,7 @@ impl TopicModel {
                 EntryEffect::Trim(trim) => self.trim_target = self.trim_target.max(trim.op.before),
                 EntryEffect::ChangeTopic(change) => self.change_topic(&change.op)?,
                 EntryEffect::TrimTopic(trim) => self.apply_retention(&trim.op)?,
+                EntryEffect::SplitExtent(split) => self.existing(&split.op.name)?.apply_size_limit(),
                 EntryEffect::RelocateRecords(relocate) => self.relocate(relocate.op)?,
                 _ => {}
             }
@@ -264,7 +280,7 @@ impl TopicModel {
         let is_expired = |(batch, log_offset): (&ModelBatch, Offset)| match topic.retention {
             TopicRetention::Log => log_offset < trim_target,
             TopicRetention::Own { age_ms, .. } => {
-                age_ms.is_some_and(|age_ms| batch.log_time_ms.saturating_add(age_ms) <= log_time_ms)
+                age_ms.is_some_and(|age_ms| topic.age_start_ms(batch).saturating_add(age_ms) <= log_time_ms)
             }
         };
         if before > topic.first.end() && !topic.record(Offset(before.0 - 1)).is_some_and(is_expired) {

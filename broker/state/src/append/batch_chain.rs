@@ -20,6 +20,15 @@ impl BatchChain {
         Self { last: first, bytes: first.bytes, locations: 1 }
     }
 
+    /// Creates a chain of `count` batches of `bytes` bytes in total.
+    pub(crate) fn of_batches(last: BatchLocation, bytes: u32, count: usize) -> Self {
+        Self { last, bytes, locations: count.min(BATCHES_MAX.into()) as u16 }
+    }
+
+    pub(crate) fn has_several_locations(self) -> bool {
+        self.locations > 1
+    }
+
     /// Returns the chain with one more batch, or `None` if that would be too many or exceed `bytes_max`.
     pub(crate) fn extended(self, next: BatchLocation, bytes_max: u32) -> Option<Self> {
         let longer = Self { last: next, bytes: self.bytes + next.bytes, locations: self.locations + 1 };

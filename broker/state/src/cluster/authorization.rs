@@ -130,6 +130,7 @@ impl Operation {
             | Self::Commit(_)
             | Self::RelocateValues(_)
             | Self::RelocateRecords(_)
+            | Self::SplitExtent(_)
             | Self::TrimTopic(_)
             | Self::LeaveJoint(_) => RequiredPermission::EVERYTHING,
         }]

@@ -38,6 +38,7 @@ mod range;
 mod relocate_records;
 mod retire_producer;
 mod rewrite_live_values;
+mod split_extent;
 mod subscribe;
 mod trim;
 mod trim_topic;
@@ -65,6 +66,7 @@ use sequor_protocol::{
     encoding::size_of, limits::LEASE_KEYS_BYTES_MAX, ops::RpcDescriptor, stored_batch,
 };
 use serde::{Serialize, Serializer, de::DeserializeOwned};
+pub use split_extent::{ExtentBatch, SplitExtent};
 pub use trim_topic::TrimTopic;
 
 use super::{
@@ -477,7 +479,8 @@ operations! {
     writes: OpenProducer(OpenProducerRequest) Resolve(ResolveRequest) Annotate(AnnotateRequest) Retire(RetireRequest)
         OpenSession(OpenSessionRequest) KeepAlive(KeepAliveRequest) Retain(RetainRequest)
         Trim(TrimRequest) ChangeMember(ChangeMemberRequest) ChangeTopic(ChangeTopicRequest);
-    internal: EndSession RaiseFeatureLevel Commit RelocateValues LeaveJoint ExtendSessions TrimTopic RelocateRecords;
+    internal: EndSession RaiseFeatureLevel Commit RelocateValues LeaveJoint ExtendSessions TrimTopic RelocateRecords
+        SplitExtent;
     reads: GetEnd(GetEndRequest) Resolve(ResolveRequest) ListProducers(ListProducersRequest)
         Subscribe(SubscribeRequest) Range(RangeRequest) Watch(WatchRequest)
         Retain(RetainRequest) ListLeases(ListLeasesRequest) ListFences(ListFencesRequest)

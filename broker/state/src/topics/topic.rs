@@ -11,6 +11,7 @@ use super::extent::Extent;
 use crate::{append::batch_chain::BatchChain, cpu_cost, state_hash::StateHash};
 
 /// Retention removes whole extents. An extent therefore covers at most the topic's age or size limit divided by this.
+/// The leader splits an extent that was written under a higher limit ([`SplitExtent`](crate::ops::SplitExtent)).
 const EXTENTS_PER_LIMIT: u64 = 8;
 
 /// A topic: its range of offsets, its retention, and the extents that hold its records.
@@ -32,7 +33,7 @@ pub struct Topic {
     older_hash: StateHash,
 }
 
-/// The point from which the leader must trim a topic's oldest extent.
+/// The point from which the leader must trim or split a topic's oldest extent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TrimDeadline {
     /// When the log is to be trimmed past this offset.
@@ -144,10 +145,33 @@ impl Topic {
         let oldest = self.oldest()?;
         match self.retention {
             TopicRetention::Log => Some(TrimDeadline::LogOffset(oldest.first_log_offset)),
+            TopicRetention::Own { .. } if self.needs_split_by_size(oldest) => Some(TrimDeadline::LogTime(0)),
             TopicRetention::Own { age_ms, .. } => {
-                Some(TrimDeadline::LogTime(oldest.last_time_ms.saturating_add(age_ms?)))
+                let step_end_ms = oldest.first_time_ms.saturating_add(age_ms? / EXTENTS_PER_LIMIT);
+                Some(TrimDeadline::LogTime(oldest.last_time_ms.min(step_end_ms).saturating_add(age_ms?)))
             }
         }
+    }
+
+    /// Returns whether the oldest extent has several batches, and keeps the topic over a step above its size limit.
+    fn needs_split_by_size(&self, oldest: &Extent) -> bool {
+        // Relocated batches share one location.
+        let has_several_batches =
+            oldest.chain.has_several_locations() || oldest.first_time_ms < oldest.last_time_ms;
+        let is_exceeded = |limit: u64| self.bytes.saturating_sub(limit) > limit / EXTENTS_PER_LIMIT;
+        has_several_batches && self.retention.bytes().is_some_and(is_exceeded)
+    }
+
+    /// Replaces the oldest extent by contiguous extents with the same readable records.
+    pub(crate) fn replace_oldest(&mut self, parts: &[Extent]) {
+        let Some((last, earlier)) = parts.split_last() else { return };
+        self.update_extent(self.first, |oldest| *oldest = *last);
+        for part in earlier {
+            self.bytes += part.bytes();
+            self.older_hash += part.state_hash();
+            self.older.insert(part.end, Arc::new(*part));
+        }
+        self.enforce_size_limit();
     }
 
     pub(crate) fn append(&mut self, batch: AppendedBatch, chain_bytes_max: u32) {
@@ -234,7 +258,7 @@ impl Topic {
         });
     }
 
-    /// Applies `change` to the extent that contains `offset`, if there is one. `change` must keep the topic offsets.
+    /// Applies `change` to the extent that contains `offset`, if there is one. `change` must keep the end offset.
     fn update_extent(&mut self, offset: Offset, change: impl FnOnce(&mut Extent)) {
         let Some(&before) = self.extents_from(offset).next() else { return };
         let mut after = before;

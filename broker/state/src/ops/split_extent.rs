@@ -1,0 +1,127 @@
+//! `SplitExtent` splits the oldest extent of a topic. No client sends it.
+//!
+//! Retention removes whole extents, and an extent is sized for the limits under which it was written. After a limit
+//! was lowered, an extent can therefore keep its first batches for much too long. The state machine does not know the
+//! individual batches, so the leader reads them from the log, and splits off those that exceed the limit.
+//!
+//! A stored batch has its wall-clock time, but not its log time. The leader derives that from the log times of both
+//! ends of the extent, and takes the later result, so that a step of the wall clock does not shorten the retention.
+
+use sequor_protocol::{BatchLocation, Offset, Rejection, Response};
+use serde::{Deserialize, Serialize};
+
+use super::{WriteEvaluation, WriteOp};
+use crate::{
+    append::batch_chain::BatchChain,
+    state_machine::StateMachine,
+    topics::{extent::Extent, topic::Topic},
+};
+
+/// Replaces the oldest extent of a topic by smaller ones with the same readable records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SplitExtent {
+    /// The name of the topic.
+    pub name: String,
+    /// The new extents, in order.
+    parts: Vec<Extent>,
+}
+
+/// A batch of the extent that is split.
+#[derive(Clone, Copy, Debug)]
+pub struct ExtentBatch {
+    /// The topic offset of the first record.
+    pub start: Offset,
+    /// The log offset of the first record.
+    pub log_offset: Offset,
+    /// Number of records.
+    pub count: u32,
+    /// The stored size in bytes.
+    pub bytes: u32,
+    /// When the batch was written, in milliseconds since the Unix epoch.
+    pub written_ms: u64,
+    /// The location from which a chain that ends with this batch is read.
+    pub chain_end: BatchLocation,
+}
+
+impl SplitExtent {
+    /// The opcode in the log.
+    pub(super) const OPCODE: u16 = 0x4008;
+
+    /// Splits off the batches that exceed a limit of `topic` at this log time, but at least one. `batches` are those of
+    /// its oldest extent that have readable records.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the topic or `batches` is empty.
+    #[must_use]
+    pub fn new(name: String, topic: &Topic, batches: &[ExtentBatch], log_time_ms: u64) -> Self {
+        let extent = topic.oldest().expect("the topic has records");
+        let time_ms = |batch: &ExtentBatch| {
+            let since_first_ms = batch.written_ms.saturating_sub(batches[0].written_ms);
+            let until_last_ms = extent.last_written_ms.saturating_sub(batch.written_ms);
+            let from_last_ms = extent.last_time_ms.saturating_sub(until_last_ms);
+            extent.first_time_ms.saturating_add(since_first_ms).clamp(from_last_ms, extent.last_time_ms)
+        };
+        let size = |batches: &[ExtentBatch]| batches.iter().map(|batch| batch.bytes).sum::<u32>();
+        let mut newer_bytes = topic.bytes() - extent.bytes() + u64::from(size(batches));
+        let excess = batches.iter().take_while(|batch| {
+            newer_bytes -= u64::from(batch.bytes);
+            topic.retention().bytes().is_some_and(|limit| newer_bytes >= limit)
+                || topic
+                    .retention()
+                    .age_ms()
+                    .is_some_and(|age_ms| time_ms(batch).saturating_add(age_ms) <= log_time_ms)
+        });
+        let (older, newer) = batches.split_at(excess.count().min(batches.len() - 1).max(1));
+        let part = |batches: &[ExtentBatch]| {
+            let first = batches.first()?;
+            let last = batches.last()?;
+            Some(Extent {
+                start: first.start,
+                end: last.start.plus(last.count.into()),
+                first_log_offset: first.log_offset.max(extent.first_log_offset),
+                end_log_offset: last.log_offset.plus(last.count.into()),
+                first_index: first.chain_end.index,
+                first_time_ms: time_ms(first),
+                last_time_ms: batches.iter().map(time_ms).max()?,
+                last_written_ms: last.written_ms,
+                chain: BatchChain::of_batches(last.chain_end, size(batches), batches.len()),
+            })
+        };
+        Self { name, parts: [older, newer].into_iter().filter_map(part).collect() }
+    }
+
+    /// Returns whether the parts are valid, and have exactly the readable records of the oldest extent of `topic`.
+    fn covers_oldest(&self, topic: &Topic) -> Option<bool> {
+        let oldest = topic.oldest()?;
+        let first = self.parts.first()?;
+        let is_valid = |part: &Extent| {
+            part.start < part.end
+                && part.bytes() <= oldest.bytes()
+                && [part.first_time_ms, part.last_time_ms, oldest.last_time_ms].is_sorted()
+        };
+        Some(
+            (first.start..first.end).contains(&topic.first())
+                && self.parts.last()?.end == oldest.end
+                && self.parts.windows(2).all(|pair| pair[0].end == pair[1].start)
+                && self.parts.iter().all(is_valid),
+        )
+    }
+}
+
+impl WriteOp for SplitExtent {
+    type Assignment = ();
+
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+        match state.topics.get(&self.name).and_then(|topic| self.covers_oldest(topic)) {
+            Some(true) => Ok(WriteEvaluation::Write(())),
+            _ => Err(Rejection::Unavailable),
+        }
+    }
+
+    fn apply(&self, (): (), state: &mut StateMachine) -> Response {
+        state.topics.update(&self.name, |topic| topic.replace_oldest(&self.parts));
+        // No client waits for this response.
+        Response::Rejected(Rejection::Unavailable)
+    }
+}
