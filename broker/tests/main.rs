@@ -15,6 +15,7 @@ mod consumer_commits;
 mod consumer_lag;
 mod corruption_repair;
 mod counters_and_unique_ids;
+mod cpu_starvation;
 mod disk_faults;
 mod disk_space;
 mod elected_producers;

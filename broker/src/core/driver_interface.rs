@@ -340,6 +340,12 @@ impl BrokerCore {
         self.replica.election_timeout_us()
     }
 
+    /// Returns whether this broker has been waiting for a CPU for much of the last seconds.
+    #[must_use]
+    pub fn is_starved(&self) -> bool {
+        self.replica.starvation_delay_ms().is_some()
+    }
+
     /// Returns the heartbeat interval in microseconds.
     #[must_use]
     pub fn heartbeat_us(&self) -> u64 {

@@ -334,6 +334,7 @@ impl BrokerCore {
         let members = self.state.machine().members();
         self.replica.update_wall_clock(now, i64::try_from(wall_ms).unwrap_or(i64::MAX), members.voters());
         self.replica.check_disk_stall(now, members);
+        self.replica.check_cpu_starvation(now, members);
         self.replica.check_disk_space(now, members);
         self.advance(now);
         if self.halt.is_none() {

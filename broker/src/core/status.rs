@@ -43,6 +43,7 @@ impl BrokerCore {
             connections: callers,
             panics,
             checkpoint_error,
+            starvation_delay_ms: self.replica.starvation_delay_ms(),
         }
     }
 

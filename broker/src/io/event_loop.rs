@@ -272,7 +272,7 @@ impl<'a> BrokerEventLoop<'a> {
         }
         let status = core.status();
         self.commit_latency.observe(&status);
-        self.log_leader_change(&status, core.is_stalled());
+        self.log_leader_change(&status, core);
         self.log_disk_stall(core);
         self.log_slow_disk(core);
         self.check_clock_skew(core);
@@ -385,13 +385,15 @@ impl<'a> BrokerEventLoop<'a> {
     }
 
     /// Logs one line for each change of leader: operators look for this first.
-    fn log_leader_change(&mut self, status: &BrokerStatus, is_stalled: bool) {
+    fn log_leader_change(&mut self, status: &BrokerStatus, core: &BrokerCore) {
         let now = (status.term, status.leader);
         if now == self.logged_leader {
             return;
         }
-        if is_stalled && self.logged_leader.1 == Some(status.id) {
+        if core.is_stalled() && self.logged_leader.1 == Some(status.id) {
             tracing::warn!("this broker is stepping down as leader because its disk is stalled or full");
+        } else if core.is_starved() && self.logged_leader.1 == Some(status.id) {
+            tracing::warn!("this broker is starved of CPU, and is no longer the leader");
         }
         self.logged_leader = now;
         match status.leader {

@@ -354,6 +354,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
     let health = BrokerHealth {
         panics: vec![OperationPanicCount { operation: "Transact".into(), count: 2 }],
         checkpoint_error: Some("no space left".into()),
+        starvation_delay_ms: Some(120),
         readiness: BrokerReadiness::Full(SegmentResourceKind::Disk),
         disk_space: Some(DiskSpace { free: 1 << 20, size: 1 << 40 }),
         certificates: vec![CertificateExpiry { kind: CertificateKind::ClientCa, expires: 1_800_000_000 }],

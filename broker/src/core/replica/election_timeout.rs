@@ -42,7 +42,7 @@ const DELAYS_PER_ELECTION: u64 = 4;
 const DELAY_WINDOW_US: u64 = 10_000_000;
 /// Longest scheduling delay that is counted, in microseconds. A longer delay means that the process was stopped or the
 /// machine was suspended, which does not predict further delays.
-const DELAY_US_MAX: u64 = 1_000_000;
+pub(super) const DELAY_US_MAX: u64 = 1_000_000;
 /// The longest election timeout, as a multiple of the configured one. With the default of 150 ms it is 3 s, which is
 /// enough for syncs of 750 ms.
 const MULTIPLIER_MAX: u64 = 20;

@@ -12,8 +12,10 @@
 //! | `lost_vote_recovery.rs`, `data_loss_estimate.rs` | recovery of a lost vote; an estimate of the data in lost entries |
 //! | `election_timeout.rs`, `round_trips.rs` | the adaptive election timeout; the round-trip times to the peers |
 //! | `disk_stall.rs`, `pending_fsync.rs`, `disk_full.rs` | handling a stalled or full disk |
+//! | `cpu_starvation.rs` | handling a leader that is starved of CPU |
 //! | `wall_clock.rs` | the wall-clock time that the brokers agree on |
 
+mod cpu_starvation;
 pub(super) mod data_loss_estimate;
 mod disk_full;
 mod disk_stall;
@@ -36,6 +38,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use cpu_starvation::CpuStarvation;
 pub use disk_full::to_protocol_resource;
 use election_timeout::ElectionTimeout;
 use follower_subscriptions::FollowerSubscriptions;
@@ -84,6 +87,7 @@ pub(super) struct Replica {
     /// Number of ticks that the driver was late for, which are applied together with the next tick.
     deferred_ticks: u64,
     election_timeout: ElectionTimeout,
+    starvation: CpuStarvation,
     round_trips: PeerRoundTrips,
     last_write_at: Option<MonotonicTime>,
     pending_sync: Option<PendingSync>,
@@ -148,6 +152,7 @@ impl Replica {
                 u64::from(settings.timing.election_ticks) * settings.tick_us,
                 now,
             ),
+            starvation: CpuStarvation::default(),
             round_trips: PeerRoundTrips::default(),
             last_write_at: None,
             pending_sync: None,
@@ -172,6 +177,7 @@ impl Replica {
         let late_us = now.since(self.wake_at.max(self.next_tick));
         if due > 0 {
             self.election_timeout.record_tick(now, late_us);
+            self.starvation.record_tick(now, late_us);
         }
         if !self.is_replaying() && !self.node.is_backlog_full() {
             if due > 0 && self.is_leader() {

@@ -55,6 +55,7 @@ impl Replica {
         self.cluster_clock.record(from, now, message.wall_ms);
         let (log_time_ms, term) = (message.log_time_ms, message.raft.term);
         let delay_us = u64::from(message.scheduling_delay_ms) * 1000;
+        self.starvation.record_peer_delay(from, delay_us);
         let disk = disk_stall::is_heartbeat_response(&message.raft)
             .then_some((message.raft.reject, message.raft.reject_hint == 1));
         let committed = (kind == MessageType::MsgHeartbeat).then_some(message.raft.index);

@@ -241,6 +241,9 @@ impl SimWorld {
             self.schedule_after(spares, SimEvent::BackgroundTasks { broker, boot });
         }
         for (to, message) in messages {
+            if message.raft.get_msg_type() == raft::eraftpb::MessageType::MsgTimeoutNow {
+                self.checker.record_transfer(message.raft.term);
+            }
             self.send_datagram(broker, to.0, &message);
         }
         for reply in replies {

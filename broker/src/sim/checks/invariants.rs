@@ -12,7 +12,8 @@
 //! * *leader completeness*: the leader of a term has every entry that was committed in this term or before;
 //! * *log matching*: if two logs have an entry of the same term at an index, they are identical up to that index;
 //! * *leader stability*: no election succeeds while the leader is alive, connected and has a working disk, even if its
-//!   CPU is slow. This is checked only when there are no other broker faults (`FaultProfile::Busy`);
+//!   CPU is slow, unless it is starved and transfers leadership. This is checked only when there are no other broker
+//!   faults (`FaultProfile::Busy`);
 //! * *persistence*: a restarted broker has every synced entry and every synced vote, whatever happened to the broker
 //!   and its disk.
 //!
@@ -59,6 +60,10 @@ pub(in crate::sim) struct InvariantChecker {
     leaders: BTreeMap<Term, u64>,
     /// Whether a new election counts as a violation.
     elections_forbidden: bool,
+    /// The last term whose leader was starved of CPU.
+    starved_term: Term,
+    /// The last term whose leader has transferred leadership.
+    transferred_term: Term,
     history: Vec<AppliedEntry>,
     /// The payloads of the entries in `history`.
     archive: Vec<Bytes>,
@@ -96,6 +101,11 @@ impl InvariantChecker {
     /// Treats every later election as a violation.
     pub(in crate::sim) fn forbid_elections(&mut self) {
         self.elections_forbidden = true;
+    }
+
+    /// Records that the leader of `term` has told a follower to start an election.
+    pub(in crate::sim) fn record_transfer(&mut self, term: Term) {
+        self.transferred_term = term;
     }
 
     /// Returns the members after the last applied entry, or `None` if the membership is fixed.
@@ -185,6 +195,9 @@ impl InvariantChecker {
         coverage: &mut StateCoverageCounters,
     ) -> Result<(), InvariantViolation> {
         let term = core.status().term;
+        if core.is_starved() {
+            self.starved_term = term;
+        }
         if let Some(leader) = self.leaders.get(&term) {
             return match *leader == id {
                 true => Ok(()),
@@ -206,6 +219,7 @@ impl InvariantChecker {
     /// Checks that the election of broker `id` is not spurious.
     fn check_leader_stability(&self, id: u64, term: Term) -> Result<(), InvariantViolation> {
         match self.leaders.last_key_value().filter(|_| self.elections_forbidden) {
+            Some((before, _)) if *before == self.starved_term && *before == self.transferred_term => Ok(()),
             Some((before, leader)) => violated(format!(
                 "broker {id} was elected in term {term}, although broker {leader}, the leader of term {before}, \
                  is alive and connected"

@@ -28,6 +28,9 @@ pub struct BrokerHealth {
     /// The error of the last checkpoint, or `None` if it succeeded. Without checkpoints, the broker cannot delete log
     /// segments.
     pub checkpoint_error: Option<String>,
+    /// The mean duration of the broker's waits for a CPU in milliseconds, if they have taken at least a third of the
+    /// last six seconds.
+    pub starvation_delay_ms: Option<u64>,
 }
 
 /// How often one kind of operation has panicked. Each such operation has failed without any effect.

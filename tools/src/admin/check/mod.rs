@@ -301,6 +301,7 @@ fn check_health_reports(
     for (id, health) in healths {
         findings.extend(connections::check_clients(*id, &health.connections));
         findings.extend(check_failures(*id, health));
+        findings.extend(health.starvation_delay_ms.map(|delay_ms| starvation_finding(*id, delay_ms)));
         let severity_for_broker = if leader == Some(*id) { Severity::Critical } else { Severity::Warning };
         // Skip brokers that are already reported as unreachable or as rejected by their peers.
         if !rows.iter().any(|row| row.id == *id && !row.reachable) && !rejected.contains_key(id) {
@@ -371,6 +372,13 @@ fn check_failures(id: u64, health: &BrokerHealth) -> impl Iterator<Item = Findin
         Finding::new(Severity::Warning, format!("the last checkpoint of broker {id} failed: {error}"), advice)
     });
     panics.chain(checkpoint)
+}
+
+/// Reports a broker that is starved of CPU.
+fn starvation_finding(id: u64, delay_ms: u64) -> Finding {
+    let message = format!("broker {id} is starved of CPU: it repeatedly waits for about {delay_ms} ms");
+    let advice = "raise its CPU limit, or move other programs off its machine; see docs/operations.md";
+    Finding::new(Severity::Warning, message, advice)
 }
 
 /// Reports a clock that is far from the cluster's time.
@@ -564,6 +572,7 @@ mod tests {
             usage: Vec::new(),
             panics: Vec::new(),
             checkpoint_error: None,
+            starvation_delay_ms: None,
             retention_reason: SegmentRetentionReason::Readers,
             clock: ClockStatus { now_ms: 0, ahead_ms: 0 },
             connections: ConnectionStats { clients_max: 1000, ..ConnectionStats::default() },
