@@ -74,6 +74,7 @@ fn operations(producer: ProducerId) -> Vec<(Request, &'static str)> {
         (ListMembersRequest.into(), "read log"),
         (change.into(), "admin"),
         (BackupChunkRequest::Checkpoint { index: None, at: 0 }.into(), "admin"),
+        (BackupChunkRequest::Hold { backup: 1, from: 0 }.into(), "admin"),
         (ListGroupsRequest { keys: KeyRange::one("\0position\0billing\0") }.into(), "group billing"),
         (
             ChangeTopicRequest { name: "orders".into(), change: TopicChange::Create(TopicRetention::Log) }

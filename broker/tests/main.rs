@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod access_control;
+mod backups;
 mod bad_input;
 mod bit_rot;
 mod client_api;

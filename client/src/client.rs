@@ -72,7 +72,7 @@ struct ClientInner {
     health: watch::Receiver<ConnectionHealth>,
     /// One permit per open watch or tail.
     subscriptions: Arc<Semaphore>,
-    /// Number of dropped leases whose revocation is still pending.
+    /// Number of dropped leases and backup holds whose revocation is still pending.
     pending_revokes: watch::Sender<usize>,
     lease_renewer: LeaseRenewer,
     shared_leases: SharedLeases,

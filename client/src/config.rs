@@ -127,7 +127,7 @@ impl Config {
         others.iter().all(|other| other.address == first.address).then_some(&first.address)
     }
 
-    /// Returns the random seed for a new client.
+    /// Returns a new random number, such as the seed of a client. A simulated cluster makes it deterministic.
     pub(crate) fn seed(&self) -> u64 {
         #[cfg(feature = "test-transport")]
         if let Some(transport) = &self.test_transport {

@@ -1,7 +1,8 @@
 //! The interface between the core and its driver: inputs (`handle_*`) and outputs (`poll_*`).
 
 use sequor_protocol::{
-    BrokerId, LeaderChanged, Rejection, RequestId, Response, SegmentResourceKind, SubscriptionBatches,
+    BrokerId, LeaderChanged, Rejection, Request, RequestId, Response, SegmentResourceKind,
+    SubscriptionBatches,
 };
 use sequor_state::{catch_panic, cpu_cost::CostMeter};
 use sequor_wal::{
@@ -57,6 +58,10 @@ impl BrokerCore {
 
     fn serve_read(&mut self, read: (RequestOrigin, ReadRequest, DiskReadRetries)) {
         let (now, caller, name) = (self.replica.next_tick(), read.0, read.1.name());
+        let backup_request = match &read.1 {
+            ReadRequest::Plain(Request::BackupChunk(request)) => Some(*request),
+            _ => None,
+        };
         let applied =
             AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
         let (work_before, meter) = (self.work_units.get(), CostMeter::start());
@@ -77,6 +82,9 @@ impl BrokerCore {
                     && let [topic] = &page.topics[..]
                 {
                     page.erasure = self.estimate_erasure(now, &topic.name);
+                }
+                if let (Response::BackupChunk(_), Some(request)) = (&response, backup_request) {
+                    self.update_backup_hold(now, request);
                 }
                 if let Response::ListMembers(members) = &mut response {
                     self.add_replication_status(now, members);

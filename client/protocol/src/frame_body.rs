@@ -150,6 +150,7 @@ fn body_with_values(response: &Response) -> Option<Vec<Bytes>> {
                 encode_chunks(chunk, [bytes].into_iter())
             }
             BackupChunkResponse::Log(LogChunk { entries, .. }) => encode_chunks(chunk, [entries].into_iter()),
+            BackupChunkResponse::Held { .. } | BackupChunkResponse::Released => None,
         },
         _ => None,
     }

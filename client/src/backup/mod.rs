@@ -1,8 +1,16 @@
 //! Online backups of a whole cluster.
 //!
-//! A backup contains a checkpoint and the log entries that follow it (`client/protocol/src/backup.rs`). The client
-//! pulls it in chunks from one broker, preferably a follower. It includes every write that was acknowledged before the
-//! backup started.
+//! A backup contains a checkpoint and the log entries that follow it (`client/protocol/src/backup.rs`). It includes
+//! every write that was acknowledged before the backup started. The client:
+//!
+//! 1. holds the log on all brokers (`log_hold.rs`);
+//! 2. fetches a whole checkpoint from one broker before it returns any bytes, so that it can still choose another;
+//! 3. determines the last entry of the backup with a linearizable read;
+//! 4. copies the log, preferably from a follower (`source_brokers.rs`), and advances the hold behind it.
+
+mod log_hold;
+mod read_ahead;
+mod source_brokers;
 
 use std::collections::VecDeque;
 
@@ -11,26 +19,43 @@ use sequor_protocol::backup::BackupFileWriter;
 pub use sequor_protocol::backup::{BackupFileError, BackupFilePart, BackupFileReader, BackupMetadata};
 use thiserror::Error;
 
+use self::{log_hold::LogHold, source_brokers::SourceBrokers};
 use crate::{
     client::Client,
     error::CallError,
-    protocol::{BackupChunkRequest, BackupChunkResponse, CheckpointChunk, LogChunk, ReadConsistency},
+    protocol::{BackupChunkRequest, BackupChunkResponse, BrokerId, ListMembersRequest, ReadConsistency},
 };
 
 /// The reason why a backup could not be completed.
 #[derive(Debug, Error)]
 pub enum BackupError {
-    /// The request for the next chunk failed.
+    /// A broker rejected a request, no broker responded within the request timeout, or the client is closed.
     #[error("cannot fetch the next chunk of the backup")]
     Call(#[from] CallError),
-    /// The cluster has trimmed its log in the meantime, or the backup failed over to a broker with another checkpoint.
+    /// For the request timeout, the brokers that responded had no usable checkpoint, or lagged behind the backup.
     #[error(
-        "the checkpoint or log entries that the backup needs are no longer available: start a new backup"
+        "no reachable broker has a usable checkpoint and the log after it: run `sequor check`, and start the brokers \
+         that are down"
     )]
     SourceUnavailable,
+    /// The brokers have deleted entries that the backup had not copied yet. Its hold on the log exceeded the size
+    /// limit, or expired while the client was disconnected or suspended.
+    #[error(
+        "the brokers have deleted log entry {index}, which the backup still needs. They keep trimmed entries for a \
+         backup only until their log has doubled, while the backup stays connected, and while their disks have room. \
+         Start a new backup with a faster destination or at a time with fewer writes, or raise `keep_bytes`"
+    )]
+    LogTrimmed {
+        /// The index of the first entry that the backup lacks.
+        index: u64,
+    },
 }
 
 /// A backup in progress. [`BackupStream::next`] returns the bytes of the backup file.
+///
+/// Until the stream ends or is dropped, the brokers keep the entries that it has not copied yet, up to a size limit. A
+/// background task renews that hold, so do not block the runtime while a slow destination accepts the bytes. The backup
+/// resumes after a lost connection, and fails over if its source stops.
 ///
 /// ```no_run
 /// use std::io::Write as _;
@@ -48,75 +73,58 @@ pub enum BackupError {
 /// ```
 #[derive(Debug)]
 pub struct BackupStream {
-    client: Client,
+    sources: SourceBrokers,
+    /// `None` after the end of the file.
+    hold: Option<LogHold>,
     metadata: BackupMetadata,
     writer: BackupFileWriter,
     /// Encoded parts that have not been returned yet.
     ready: VecDeque<Bytes>,
-    /// Number of checkpoint bytes copied so far.
-    checkpoint_copied: u64,
     /// The index of the next log entry to copy.
     next_index: u64,
-    /// The first log chunk, until it is returned.
-    first_log_chunk: Option<LogChunk>,
-    is_finished: bool,
 }
 
 impl Client {
-    /// Starts a backup of the whole cluster. It includes every write that was acknowledged before this call.
+    /// Starts a backup of the whole cluster. It includes every write that was acknowledged before this call. The call
+    /// loads a broker's checkpoint into memory.
     ///
     /// # Errors
     ///
-    /// Returns [`BackupError::Call`] if a request is rejected or times out, and [`BackupError::SourceUnavailable`] if
-    /// the broker deletes the checkpoint or its log in the meantime.
+    /// Fails like [`BackupStream::next`]. It also returns [`BackupError::Call`] if the cluster has no leader for the
+    /// request timeout, and [`BackupError::SourceUnavailable`] if no broker has a usable checkpoint.
     pub async fn backup(&self) -> Result<BackupStream, BackupError> {
-        let CheckpointChunk { index, first_needed_index, total, bytes } =
-            self.fetch_checkpoint_chunk(None, 0).await?;
-        let log = self.fetch_log_chunk(first_needed_index, u64::MAX).await?;
-        if log.first > first_needed_index || total == 0 {
+        let started_ms = self.wall_clock_ms().unsigned_abs();
+        let cluster = self.read(ListMembersRequest, ReadConsistency::Any).await?;
+        let brokers: Vec<BrokerId> = cluster.members.iter().map(|member| member.id).collect();
+        if brokers.is_empty() {
             return Err(BackupError::SourceUnavailable);
         }
+        let (hold, first_indexes) = LogHold::acquire(self, &brokers).await;
+        let mut sources = SourceBrokers::new(self, brokers, cluster.leader, &first_indexes);
+        let checkpoint = sources.fetch_checkpoint().await?;
+        let no_entries = BackupChunkRequest::Log { from: 0, until: 0 };
+        let BackupChunkResponse::Log(end) = self.read(no_entries, ReadConsistency::Any).await? else {
+            return Err(BackupError::SourceUnavailable);
+        };
+        sources.prefer_follower();
+        let log = sources.fetch_log(checkpoint.first_needed_index, end.last).await?;
+        hold.advance(log.next);
         let metadata = BackupMetadata {
             cluster: self.config().cluster,
-            started_ms: self.wall_clock_ms().unsigned_abs(),
-            extent: log.log_end,
-            state_index: index,
-            state_bytes: total,
-            prev_entry: (first_needed_index - 1, log.term, log.chain),
-            last_index: log.last,
+            started_ms,
+            extent: end.log_end,
+            state_index: checkpoint.index,
+            state_bytes: checkpoint.total_bytes,
+            prev_entry: (checkpoint.first_needed_index - 1, log.term, log.chain),
+            last_index: end.last,
         };
         let (mut writer, header) = BackupFileWriter::start(&metadata);
-        let checkpoint_copied = bytes.len() as u64;
-        let ready = VecDeque::from([header, writer.add(&BackupFilePart::State(bytes))]);
-        let (client, first, is_finished) = (self.clone(), Some(log), false);
-        Ok(BackupStream {
-            client,
-            metadata,
-            writer,
-            ready,
-            checkpoint_copied,
-            next_index: first_needed_index,
-            first_log_chunk: first,
-            is_finished,
-        })
-    }
-
-    async fn fetch_checkpoint_chunk(
-        &self,
-        index: Option<u64>,
-        at: u64,
-    ) -> Result<CheckpointChunk, BackupError> {
-        match self.read(BackupChunkRequest::Checkpoint { index, at }, ReadConsistency::Any).await? {
-            BackupChunkResponse::Checkpoint(chunk) => Ok(chunk),
-            BackupChunkResponse::Log(_) => Err(BackupError::SourceUnavailable),
+        let mut ready = VecDeque::from([header]);
+        ready.extend(checkpoint.chunks.into_iter().map(|chunk| writer.add(&BackupFilePart::State(chunk))));
+        if !log.entries.is_empty() {
+            ready.push_back(writer.add(&BackupFilePart::Log(log.entries)));
         }
-    }
-
-    async fn fetch_log_chunk(&self, from: u64, until: u64) -> Result<LogChunk, BackupError> {
-        match self.read(BackupChunkRequest::Log { from, until }, ReadConsistency::Any).await? {
-            BackupChunkResponse::Log(chunk) => Ok(chunk),
-            BackupChunkResponse::Checkpoint(_) => Err(BackupError::SourceUnavailable),
-        }
+        Ok(BackupStream { sources, hold: Some(hold), metadata, writer, ready, next_index: log.next })
     }
 }
 
@@ -134,38 +142,33 @@ impl BackupStream {
         (self.next_index - 1 - before, self.metadata.last_index - before)
     }
 
+    /// Returns the broker from which the backup is being copied.
+    #[must_use]
+    pub fn source(&self) -> BrokerId {
+        self.sources.current()
+    }
+
     /// Returns the next bytes of the backup file, or `None` at the end. The backup is complete only after `None`.
     ///
     /// # Errors
     ///
-    /// Returns [`BackupError::Call`] if a request is rejected or times out, and [`BackupError::SourceUnavailable`] if
-    /// the brokers no longer have the data. The bytes written so far are then unusable.
+    /// - [`BackupError::Call`] if a request is rejected, or if no broker responds for the request timeout.
+    /// - [`BackupError::SourceUnavailable`] if only brokers that lag behind respond for that time.
+    /// - [`BackupError::LogTrimmed`] if the brokers have deleted the next entry.
+    ///
+    /// After an error, another call tries again at the same position.
     pub async fn next(&mut self) -> Result<Option<Bytes>, BackupError> {
         if let Some(bytes) = self.ready.pop_front() {
             return Ok(Some(bytes));
         }
-        let BackupMetadata { state_index: index, state_bytes, last_index: last, .. } = self.metadata;
-        if self.checkpoint_copied < state_bytes {
-            let CheckpointChunk { total, bytes, .. } =
-                self.client.fetch_checkpoint_chunk(Some(index), self.checkpoint_copied).await?;
-            if total != state_bytes || bytes.is_empty() {
-                return Err(BackupError::SourceUnavailable);
-            }
-            self.checkpoint_copied += bytes.len() as u64;
-            return Ok(Some(self.writer.add(&BackupFilePart::State(bytes))));
+        let Some(hold) = &self.hold else { return Ok(None) };
+        if self.next_index > self.metadata.last_index {
+            self.hold = None;
+            return Ok(Some(self.writer.end()));
         }
-        if self.next_index <= last {
-            let LogChunk { first, next, entries, .. } = match self.first_log_chunk.take() {
-                Some(first) => first,
-                None => self.client.fetch_log_chunk(self.next_index, last).await?,
-            };
-            if first > self.next_index || next <= self.next_index {
-                return Err(BackupError::SourceUnavailable);
-            }
-            self.next_index = next;
-            return Ok(Some(self.writer.add(&BackupFilePart::Log(entries))));
-        }
-        let is_finished = std::mem::replace(&mut self.is_finished, true);
-        Ok((!is_finished).then(|| self.writer.end()))
+        let chunk = self.sources.fetch_log(self.next_index, self.metadata.last_index).await?;
+        self.next_index = chunk.next;
+        hold.advance(chunk.next);
+        Ok(Some(self.writer.add(&BackupFilePart::Log(chunk.entries))))
     }
 }

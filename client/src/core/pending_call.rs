@@ -41,7 +41,7 @@ impl CallOrigin {
 pub enum TargetBroker {
     /// The current leader.
     Leader,
-    /// This broker, whether or not it is the leader.
+    /// This broker, whether or not it is the leader. It may respond from its local state.
     Broker(BrokerId),
     /// Any broker that is connected.
     Any {
@@ -58,9 +58,9 @@ impl TargetBroker {
 
     pub(super) fn read_consistency(self) -> ReadConsistency {
         match self {
-            Self::Leader | Self::Broker(_) => ReadConsistency::Leader,
+            Self::Leader => ReadConsistency::Leader,
             Self::Any { stale: false } => ReadConsistency::Any,
-            Self::Any { stale: true } => ReadConsistency::Stale,
+            Self::Broker(_) | Self::Any { stale: true } => ReadConsistency::Stale,
         }
     }
 }

@@ -186,6 +186,12 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
             Request::BackupChunk(BackupChunkRequest::Log { from: 901, until: 1_100 }),
         ),
         (
+            "backup-hold",
+            plain.clone(),
+            Request::BackupChunk(BackupChunkRequest::Hold { backup: 7, from: 901 }),
+        ),
+        ("backup-release", plain.clone(), Request::BackupChunk(BackupChunkRequest::Release { backup: 7 })),
+        (
             "list-leases",
             plain.clone(),
             Request::ListLeases(ListLeasesRequest {
@@ -504,6 +510,8 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
             })),
         ),
         ("log-chunk", Response::BackupChunk(BackupChunkResponse::Log(log_piece))),
+        ("backup-held", Response::BackupChunk(BackupChunkResponse::Held { first: 801 })),
+        ("backup-released", Response::BackupChunk(BackupChunkResponse::Released)),
         (
             "leases",
             Response::ListLeases(ListLeasesResponse { leases: vec![lease], next: Some(ProducerId(302)) }),

@@ -165,7 +165,7 @@ impl HasExitCode for BackupError {
     fn exit_code(&self) -> CliExitCode {
         match self {
             Self::Call(error) => error.exit_code(),
-            Self::SourceUnavailable => CliExitCode::Error,
+            Self::SourceUnavailable | Self::LogTrimmed { .. } => CliExitCode::Error,
         }
     }
 }

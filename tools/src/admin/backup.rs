@@ -5,7 +5,7 @@
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
-    io::{self, Write as _},
+    io,
     os::{
         fd::AsFd,
         unix::fs::{MetadataExt as _, OpenOptionsExt as _},
@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use indicatif::{ProgressBar, ProgressFinish};
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
 use rustix::{
     fs::{OFlags, fcntl_getfl, fstat},
     process::geteuid,
@@ -32,21 +32,21 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     Client,
-    backup::{BackupError, BackupMetadata, BackupStream},
+    backup::{BackupError, BackupMetadata},
 };
 use serde::Serialize;
+use tokio::io::AsyncWriteExt as _;
 
 use crate::local_cluster::bench::progress_bar;
 
-/// Maximum number of attempts. A backup restarts if the cluster trims its log in the meantime.
-const ATTEMPTS_MAX: u32 = 3;
 /// Suffix of the temporary file.
 const PARTIAL_SUFFIX: &str = ".partial";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 The backup contains the records, producers, keys and consumer group positions: everything that was acknowledged \
-before it started. A follower sends it, and the cluster stays available.
+before it started. A follower sends it, and the cluster stays available. If that broker fails, the backup \
+continues from another one. The brokers keep the log that the backup still needs, up to a size limit.
 
 An existing FILE is replaced only once the new backup is complete. `sequor restore` creates a new cluster from it. \
 The file is not encrypted: it exposes all data, but contains no private keys.
@@ -55,7 +55,7 @@ Exit code 4: the cluster is unreachable.
 
 Examples:
   sequor backup /backups/monday.sequor
-  sequor backup - | gzip > monday.sequor.gz
+  set -o pipefail; sequor backup - | gzip > monday.sequor.gz
   sequor backup monday.sequor -o json | jq .end_offset")]
 pub(crate) struct BackupArgs {
     /// File to write. `-` writes to standard output.
@@ -83,30 +83,28 @@ pub(crate) async fn run(args: BackupArgs, global: &GlobalArgs) -> Result<(), Cli
     let client = connection::connect(global).await?;
     let work = async {
         if args.file == Path::new("-") {
-            return to_stdout(client.backup().await?).await;
+            return to_stdout(&client).await;
         }
         let (metadata, bytes) = to_file(&client, &args.file).await?;
         buffered_stdout::print(&describe(&args, &metadata, bytes))
     };
-    cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await?;
+    let outcome = cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await;
+    // Closing waits for the release of the hold on the log, which a failed backup needs too.
     client.close_without_flush().await;
-    Ok(())
+    outcome
 }
 
-async fn to_stdout(mut backup: BackupStream) -> Result<(), CliError> {
+async fn to_stdout(client: &Client) -> Result<(), CliError> {
     if is_closed(io::stdout())? {
         return Err(CliExitCode::Usage.because("no backup was written: standard output is closed"));
     }
     let mut output = BufferedStdout::new();
-    let copied = async {
-        while let Some(bytes) = backup.next().await? {
-            output.buffer().extend_from_slice(&bytes);
-            output.flush_if_full().await?;
-        }
+    let copied = copy(client, async |bytes| {
+        output.buffer().extend_from_slice(bytes);
         output.flush().await
-    };
+    });
     // A truncated backup is useless, so a closed pipe is an error here.
-    copied.await.map_err(|failure| match failure {
+    copied.await.map(drop).map_err(|failure| match failure {
         CliError::BrokenPipe => {
             CliExitCode::Error.because("the backup is incomplete: the reader closed the pipe")
         }
@@ -125,22 +123,13 @@ async fn to_file(client: &Client, path: &Path) -> Result<(BackupMetadata, u64), 
     // If the path is a symlink, replace its target and not the link itself.
     let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
     if fs::metadata(path).is_ok_and(|existing| !existing.is_file()) {
-        let written = async { copy(client, &mut OpenOptions::new().write(true).open(path)?).await }.await;
+        let written = async { copy_to_file(client, OpenOptions::new().write(true).open(path)?).await }.await;
         return written.map_err(|failed| failed.into_failure(path));
     }
     let mut partial = path.as_os_str().to_owned();
     partial.push(PARTIAL_SUFFIX);
     let partial = PathBuf::from(partial);
-    let mut attempt = 1;
-    let written = loop {
-        match write(client, &partial, path).await {
-            Err(WriteBackupError::Backup(BackupError::SourceUnavailable)) if attempt < ATTEMPTS_MAX => {
-                attempt += 1;
-            }
-            written => break written,
-        }
-    };
-    written.map_err(|failed| {
+    write(client, &partial, path).await.map_err(|failed| {
         if !matches!(failed, WriteBackupError::Busy | WriteBackupError::UnsafePath(_)) {
             // Remove the incomplete backup file.
             let _best_effort = fs::remove_file(&partial);
@@ -196,8 +185,8 @@ async fn write(
     partial: &Path,
     path: &Path,
 ) -> Result<(BackupMetadata, u64), WriteBackupError> {
-    let mut file = open_partial(partial)?;
-    let (metadata, bytes) = copy(client, &mut file).await?;
+    let file = open_partial(partial)?;
+    let (metadata, bytes) = copy_to_file(client, file.try_clone()?).await?;
     file.sync_all()?;
     fs::rename(partial, path)?;
     let parent_dir =
@@ -250,15 +239,33 @@ fn reopen_partial(partial: &Path) -> Result<File, WriteBackupError> {
     }
 }
 
-async fn copy(client: &Client, file: &mut File) -> Result<(BackupMetadata, u64), WriteBackupError> {
+/// Writes on another thread, because the hold on the log must be renewed while a named pipe or a disk stalls.
+async fn copy_to_file(client: &Client, file: File) -> Result<(BackupMetadata, u64), WriteBackupError> {
+    let mut file = tokio::fs::File::from_std(file);
+    copy(client, async |bytes| {
+        file.write_all(bytes).await?;
+        Ok(file.flush().await?)
+    })
+    .await
+}
+
+/// Passes each chunk of a new backup to `write`. Returns the metadata, and the size in bytes.
+async fn copy<E: From<BackupError>>(
+    client: &Client,
+    mut write: impl AsyncFnMut(&[u8]) -> Result<(), E>,
+) -> Result<(BackupMetadata, u64), E> {
+    let progress = progress("copied");
+    progress.set_length(1);
+    progress.set_message(", fetching a checkpoint");
     let mut backup = client.backup().await?;
-    let (mut bytes, progress) = (0, progress("copied"));
+    let mut bytes = 0;
     while let Some(chunk) = backup.next().await? {
-        file.write_all(&chunk)?;
+        write(&chunk).await?;
         bytes += chunk.len() as u64;
         let (copied, all) = backup.progress();
         progress.set_length(all);
         progress.set_position(copied);
+        progress.set_message(format!(", {} from broker {}", HumanBytes(bytes), backup.source()));
     }
     Ok((*backup.metadata(), bytes))
 }
@@ -292,6 +299,6 @@ fn describe(args: &BackupArgs, metadata: &BackupMetadata, bytes: u64) -> String 
 
 /// Returns a progress bar with an ETA, shown only on a terminal. It is cleared on drop.
 pub(crate) fn progress(verb: &str) -> ProgressBar {
-    let template = format!("{verb} {{bar:40}} {{percent}} %, {{elapsed}}, {{eta}} to go");
+    let template = format!("{verb} {{bar:20}} {{percent}} %, {{elapsed}}, {{eta}} to go{{msg}}");
     progress_bar(&template).with_finish(ProgressFinish::AndClear)
 }

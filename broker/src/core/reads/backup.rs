@@ -4,9 +4,9 @@
 //! yields every later state. If the log still starts at the cluster's first entry, the checkpoint is the cluster's
 //! initial state.
 //!
-//! The client requests each chunk, so it controls the rate. A follower can serve a backup after it has obtained the
-//! commit index from the leader (`follower_reads.rs`). A backup does not pin the log: if the log is trimmed meanwhile,
-//! the client is notified and starts again.
+//! The client requests each chunk, so it controls the rate. It also holds the entries that it still needs
+//! (`transfer_holds.rs`). Concurrent backups share one checkpoint, which stays in memory because newer checkpoints
+//! replace its file.
 //!
 //! Another thread reads the backup chunks, because most of the data is only on disk. It reads only one chunk at a time
 //! across all clients, so that what queues up in memory is small requests rather than large responses.
@@ -22,8 +22,8 @@ use sequor_wal::{Disk, Index, ReadError, SerializeEntriesTask};
 
 use super::{DiskReadRetries, ReadRequest, ReadResult, read_queue::ReadQueue};
 use crate::core::{
-    HaltReason,
-    applied_state::{indexed_state_machine::AppliedView, snapshot::Snapshot},
+    BrokerCore, HaltReason,
+    applied_state::{indexed_state_machine::AppliedView, snapshot::Snapshot, transfer_holds::TransferId},
     client_principals::RequestOrigin,
     time::MonotonicTime,
 };
@@ -103,6 +103,19 @@ fn checkpoint_chunk(image: &Snapshot, at: u64) -> CheckpointChunk {
     CheckpointChunk { index: image.index, first_needed_index: needs, total: content.len() as u64, bytes }
 }
 
+impl BrokerCore {
+    /// Changes the hold of a backup, if `request` asks for that. The caller has authorized the request.
+    pub(in crate::core) fn update_backup_hold(&mut self, now: MonotonicTime, request: BackupChunkRequest) {
+        match request {
+            BackupChunkRequest::Hold { backup, from } => {
+                self.hold_log(now, TransferId::Backup(backup), from.max(self.log().first_index()));
+            }
+            BackupChunkRequest::Release { backup } => self.release_log(TransferId::Backup(backup)),
+            BackupChunkRequest::Checkpoint { .. } | BackupChunkRequest::Log { .. } => {}
+        }
+    }
+}
+
 impl BackupSender {
     /// Evicts the cached checkpoint if it has not been requested recently.
     pub(super) fn evict_expired(&mut self, now: MonotonicTime) {
@@ -140,7 +153,8 @@ impl BackupSender {
         Ok((caller, response))
     }
 
-    /// Serves a request for a chunk of the checkpoint or the log. The first chunk comes from the oldest checkpoint.
+    /// Serves a request for a chunk of the checkpoint or the log. For a hold, it only builds the response: see
+    /// [`BrokerCore::update_backup_hold`].
     pub(super) fn serve_chunk(
         &mut self,
         now: MonotonicTime,
@@ -150,23 +164,31 @@ impl BackupSender {
         request: BackupChunkRequest,
     ) -> ReadResult {
         let log = applied.log();
+        let first = log.first_index();
+        let ready = |response| ReadResult::Ready(Response::BackupChunk(response));
         let task = match request {
-            BackupChunkRequest::Checkpoint { index: Some(index), at } => {
-                let checkpoint = self.checkpoint.as_mut().filter(|(checkpoint, _)| checkpoint.index == index);
-                let chunk = checkpoint.map(|(checkpoint, until)| {
-                    *until = now + CHECKPOINT_CACHE_US;
-                    checkpoint_chunk(checkpoint, at)
-                });
-                return ReadResult::Ready(Response::BackupChunk(BackupChunkResponse::Checkpoint(
-                    chunk.unwrap_or_default(),
-                )));
+            BackupChunkRequest::Hold { .. } => {
+                return ready(BackupChunkResponse::Held { first });
             }
-            BackupChunkRequest::Checkpoint { index: None, .. } => {
-                ChunkSource::Checkpoint { disk: log.disk(), first: log.first_index() }
+            BackupChunkRequest::Release { .. } => return ready(BackupChunkResponse::Released),
+            BackupChunkRequest::Checkpoint { index, at } => {
+                self.checkpoint.take_if(|(cached, _)| cached.prev_entry.index + 1 < first);
+                match &mut self.checkpoint {
+                    Some((cached, until)) if index.is_none_or(|index| index == cached.index) => {
+                        *until = now + CHECKPOINT_CACHE_US;
+                        return ready(BackupChunkResponse::Checkpoint(checkpoint_chunk(cached, at)));
+                    }
+                    _ if index.is_some() => {
+                        return ready(BackupChunkResponse::Checkpoint(CheckpointChunk::default()));
+                    }
+                    _ => ChunkSource::Checkpoint { disk: log.disk(), first },
+                }
             }
             BackupChunkRequest::Log { from, until } => {
-                let (first, last) = (log.first_index(), applied.state.index());
-                let from = from.clamp(first, last + 1);
+                let last = applied.state.index();
+                let until = if from < first { 0 } else { until };
+                // An entry can be applied before it is on this broker's disk, from which the task reads.
+                let from = from.min(last.min(log.durable()) + 1).max(first);
                 let until = last.min(until).saturating_add(1).clamp(from, from + CHUNK_ENTRIES_MAX);
                 let extract = log.serialize_task(from, until, CHUNK_BYTES);
                 let holds = applied.machine().log_end(timeline);

@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 use super::{LogBounds, Rpc};
 use crate::{Rejection, StreamKind};
 
-/// Requests one chunk of a backup.
+/// Requests one chunk of a backup, or changes the backup's hold on the log of the broker that gets the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackupChunkRequest {
     /// A chunk of a checkpoint. The broker uses the oldest checkpoint on its disk for which it still has all later log
-    /// entries.
+    /// entries, or the one that it has recently sent to another backup.
     Checkpoint {
         /// The last index that the checkpoint includes. `None` requests the first chunk and lets the broker choose the
         /// checkpoint.
@@ -24,6 +24,19 @@ pub enum BackupChunkRequest {
         from: u64,
         /// Index of the last entry to return.
         until: u64,
+    },
+    /// Creates, advances or renews a hold, which keeps the broker from deleting log entries. A hold has a lease and a
+    /// size limit.
+    Hold {
+        /// A random number that identifies the backup.
+        backup: u64,
+        /// Index of the first entry that the backup still needs. 0 holds the whole log.
+        from: u64,
+    },
+    /// Releases a hold, if it exists.
+    Release {
+        /// The number that identifies the backup.
+        backup: u64,
     },
 }
 
@@ -46,6 +59,13 @@ pub enum BackupChunkResponse {
     Checkpoint(CheckpointChunk),
     /// The response to [`BackupChunkRequest::Log`].
     Log(LogChunk),
+    /// The response to [`BackupChunkRequest::Hold`].
+    Held {
+        /// The first index that the broker still has.
+        first: u64,
+    },
+    /// The response to [`BackupChunkRequest::Release`].
+    Released,
 }
 
 /// A chunk of a checkpoint. Its content is opaque to clients.
