@@ -71,7 +71,7 @@ pub(crate) fn data_dir(cluster: &Cluster, broker: BrokerId) -> PathBuf {
     cluster.dir().path().join(format!("broker-{broker}"))
 }
 
-fn segment(cluster: &Cluster, broker: BrokerId, id: u64) -> PathBuf {
+pub(crate) fn segment(cluster: &Cluster, broker: BrokerId, id: u64) -> PathBuf {
     data_dir(cluster, broker).join(format!("segment-{id:020}"))
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn flip_in(file: &File, byte: usize, bits: u8) {
 }
 
 /// Flips a bit in the content of this record.
-fn corrupt_record(file: &Path, number: u64) {
+pub(crate) fn corrupt_record(file: &Path, number: u64) {
     let content = fs::read(file).unwrap();
     let start = vec![record(number)[0]; 1000];
     flip(

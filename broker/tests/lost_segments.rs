@@ -24,7 +24,7 @@ use crate::{
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
 
 /// Appends records while one broker is down.
-async fn write_with_two(cluster: &Cluster, from: u64, to: u64) {
+pub(crate) async fn write_with_two(cluster: &Cluster, from: u64, to: u64) {
     let client = Client::connect(&cluster.client_config()).await.unwrap();
     let producer = client.producer("p").open().await.unwrap();
     for number in from..to {

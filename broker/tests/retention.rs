@@ -15,8 +15,8 @@ use sequor_client::{
 };
 use sequor_state::entry_effects::FEATURE_LEVEL;
 use sequor_wal::{
-    BrokerIdentity, Checkpoint, Disk, IoPriority, MissingEntryRange, RawLogItem, disk::memory::MemoryDisk,
-    read_gap_entries, snapshot_install,
+    BrokerIdentity, Checkpoint, Disk, IoPriority, RawLogItem, disk::memory::MemoryDisk, read_gap_entries,
+    snapshot_install,
 };
 
 use crate::manual_cluster::*;
@@ -65,7 +65,7 @@ pub(crate) fn write_checkpoint(cluster: &mut ManualCluster, id: u64) {
 }
 
 /// Loads the newest checkpoint from a broker's disk.
-fn load_newest_checkpoint(cluster: &ManualCluster, id: u64) -> CoreStartupState {
+pub(crate) fn load_newest_checkpoint(cluster: &ManualCluster, id: u64) -> CoreStartupState {
     let disk = &cluster.disks[usize::try_from(id - 1).unwrap()];
     CoreStartupState::from_checkpoint(&Checkpoint::load_latest(disk).unwrap().unwrap()).unwrap()
 }
@@ -250,8 +250,7 @@ fn transfer_snapshot(from: &MemoryDisk, to: &std::sync::Arc<dyn Disk>) {
     let settings = sequor_wal::LogSettings { segment_bytes: 4 << 20, ..Default::default() };
     let mut next = snapshot.install(to, &BrokerIdentity::load(&**to).unwrap(), settings).unwrap();
     while let SnapshotInstallStep::Receive(receiver) = next {
-        let gap =
-            MissingEntryRange { prev_entry: receiver.last_received, last_entry: receiver.last_expected };
+        let gap = receiver.missing();
         next = receiver.append(read_gap_entries(from, gap, 1 << 20).unwrap()).unwrap();
     }
     assert!(matches!(next, SnapshotInstallStep::Done), "{next:?}");

@@ -84,6 +84,7 @@ pub use log::{
 pub use recovery::{
     RecoveredLog,
     detect_lost_segments::{has_log, mark_end_lost},
+    log_end::LogEnd,
     open, open_trimmed, open_with_table,
     restore_lost_segments::LogRestorer,
     snapshot_install,
@@ -106,7 +107,8 @@ pub use self::{
         inspection::{CorruptionFindings, FINDINGS_MAX, InspectError, InspectionReport, inspect},
         repair::{MissingEntryRange, RepairError, RepairPlan, RepairSource},
         scrub::Scrubber,
-        serve_repair_requests::{EntryLookupResult, find_entry, read_gap_entries},
+        segment_ranges::{log_start, remove_spare_segments},
+        serve_repair_requests::{EntryLookupResult, SequentialReader, find_entry, read_gap_entries},
     },
 };
 

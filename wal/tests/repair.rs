@@ -3,8 +3,9 @@
 use std::{io, sync::Arc};
 
 use sequor_wal::{
-    CorruptionDetails, Disk, Entry, EntryId, Log, MissingEntryRange, OpenError, RecoveredLog, RepairError,
-    RepairPlan, RepairSource, disk::memory::MemoryDisk, open_trimmed, read_gap_entries,
+    CorruptionDetails, Disk, Entry, EntryId, Log, LogEnd, LogSettings, MissingEntryRange, OpenError,
+    RecoveredLog, RepairError, RepairPlan, RepairSource, SequentialReader, disk::memory::MemoryDisk,
+    open_trimmed, read_gap_entries,
 };
 
 use crate::{
@@ -355,4 +356,70 @@ fn repair_source_never_serves_truncated_entries() {
         copied.extend(found);
     }
     assert_eq!(copied, all_entries(&harness.log)[1..]);
+}
+
+const LONG_SEGMENT_BYTES: u64 = 64 << 10;
+
+/// Returns a committed log of twenty segments, with four entries in each.
+fn long_log() -> Harness {
+    let settings = LogSettings { segment_bytes: LONG_SEGMENT_BYTES, ..small_settings() };
+    let mut harness = Harness::open(MemoryDisk::new(), settings).unwrap();
+    for n in 1..=80 {
+        let index = harness.put(1, vec![n; 15_200]);
+        harness.log.set_commit(index);
+    }
+    harness.sync_marker();
+    harness
+}
+
+#[test]
+fn sequential_reader_reads_the_log_once() {
+    let harness = long_log();
+    let before = harness.disk.copied_bytes();
+    let mut reader = SequentialReader::new(&harness.disk, start()).unwrap();
+    let entries: Vec<Entry> = (0..80).flat_map(|_| reader.read(&harness.disk, 80, 1)).collect();
+    let read = harness.disk.copied_bytes() - before;
+    assert_eq!(entries, all_entries(&harness.log));
+    assert!(read <= 80 * 15_200 * 11 / 10, "{read} bytes");
+}
+
+#[test]
+fn repair_of_one_entry_reads_no_other_segment() {
+    let harness = long_log();
+    let disk = harness.disk.durable_copy();
+    disk.flip(&segment(3), 20_000, 0);
+    let before = disk.copied_bytes() + harness.disk.copied_bytes();
+    let plan = RepairPlan::plan(&disk, &identity(), start(), &segment(3)).unwrap();
+    let entries = read_gap_entries(&harness.disk, plan.gaps().next().unwrap(), usize::MAX).unwrap();
+    assert_eq!(plan.write(&disk, &mut entries.into_iter()).unwrap(), 1);
+    // The corrupt segment, its copy, the new file, and a few first blocks.
+    let read = disk.copied_bytes() + harness.disk.copied_bytes() - before;
+    assert!(read <= 4 * LONG_SEGMENT_BYTES, "{read} bytes");
+}
+
+#[test]
+fn repair_can_trim_the_log_at_any_entry_after_the_corrupt_one() {
+    let harness = long_log();
+    for (id, corrupt_index) in [(1, 2), (3, 10)] {
+        for index in (corrupt_index..corrupt_index + 8).chain([80]) {
+            let disk = harness.disk.durable_copy();
+            disk.flip(&segment(id), 20_000, 0);
+            let mut plan = RepairPlan::plan(&disk, &identity(), start(), &segment(id)).unwrap();
+            plan.trim_to(harness.log.position(index).unwrap().unwrap());
+            plan.write(&disk, &mut Vec::new().into_iter()).unwrap();
+            let log = opened_after(harness.log.last(), &disk).unwrap();
+            let rest = |log: &Log| log.entries(index + 1, 81, u64::MAX).unwrap();
+            assert_eq!(rest(&log), rest(&harness.log), "trimmed to {index}");
+        }
+    }
+}
+
+#[test]
+fn log_end_includes_corrupt_entries_and_is_unknown_without_the_newest_segment() {
+    let disk = long_log().disk.durable_copy();
+    let end = || LogEnd::read(&disk, identity().incarnation.unwrap()).unwrap().map(|end| end.index);
+    disk.flip(&segment(20), 60_000, 0);
+    assert_eq!(end(), Some(80));
+    disk.remove(&segment(20)).unwrap();
+    assert_eq!(end(), None);
 }

@@ -24,6 +24,7 @@ impl BrokerCore {
     pub fn handle_tick(&mut self, now: MonotonicTime) {
         if self.replica.tick(now) {
             self.reads.tick(now);
+            self.update_outgoing_snapshots(now);
         }
     }
 

@@ -78,6 +78,7 @@ use sequor_wal::{Index, Log};
 use self::{
     applied_state::{
         indexed_state_machine::{AppliedState, AppliedView},
+        outgoing_snapshots::OutgoingSnapshots,
         retention::RetentionTracker,
         topic_trimmer::TopicTrimmer,
         transfer_holds::TransferHolds,
@@ -94,6 +95,7 @@ use self::{
 pub use self::{
     applied_state::{
         initial_state::{CoreStartupState, LogRetentionBounds, SaveCheckpointError},
+        outgoing_snapshots::SnapshotReport,
         retention::CHECKPOINTS_KEPT,
         transfer_holds::{HOLD_LEASE_US, TransferId},
     },
@@ -181,6 +183,7 @@ pub struct BrokerCore {
     retention: RetentionTracker,
     holds: TransferHolds,
     topic_trimmer: TopicTrimmer,
+    outgoing_snapshots: OutgoingSnapshots,
     /// The CPU cost, in work units, incurred in the current event-loop iteration.
     work_units: Cell<usize>,
     counters: BrokerCounters,
@@ -231,6 +234,7 @@ impl BrokerCore {
             retention: RetentionTracker::default(),
             holds: TransferHolds::default(),
             topic_trimmer: TopicTrimmer::default(),
+            outgoing_snapshots: OutgoingSnapshots::new(),
             work_units: Cell::new(0),
             counters: BrokerCounters::default(),
             request_counters: RequestCounters::default(),

@@ -32,6 +32,9 @@ pub enum DataDirError {
     /// No checkpoint can be read, or none that matches the log.
     #[error("no usable checkpoint: {0}")]
     NoUsableCheckpoint(String),
+    /// The broker has deleted its log to receive a snapshot, and has not installed one yet.
+    #[error("a snapshot transfer was interrupted, and the broker has no log until it is complete")]
+    LogDiscarded,
     /// The directory cannot be listed.
     #[error("cannot list the files of the data directory")]
     List(#[source] io::Error),

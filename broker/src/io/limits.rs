@@ -75,7 +75,7 @@ pub(super) const REPAIR_BACKOFF: Duration = Duration::from_millis(500);
 /// How long startup retries while another process holds the data directory or a socket, or while the certificate files
 /// are being replaced. A killed process needs this time to release its memory.
 pub(super) const STARTUP_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to retry opening the socket and the data directory after a repair. Attempts are `REOPEN_BACKOFF` apart.
+/// How long to retry opening the data directory after a repair. Attempts are `REOPEN_BACKOFF` apart.
 pub(super) const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const REOPEN_BACKOFF: Duration = Duration::from_millis(20);
 /// Maximum pause between two chunks of a scrub. Shutdown waits for this pause.
@@ -87,8 +87,17 @@ pub(super) const REPAIR_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum size of a checkpoint that a broker accepts for a repair, in bytes. It equals the maximum size of a
 /// checkpoint file.
 pub(super) const REPAIR_STATE_BYTES_MAX: usize = sequor_wal::sections_file::FILE_BYTES_MAX;
-/// Approximate amount of log in one response to a repair request, in bytes.
-pub(super) const REPAIR_RESPONSE_BYTES: usize = 16 << 20;
+/// Approximate amount of log in one response to a repair request, in bytes. A response fits into the window of its
+/// stream, so that a slow link does not delay the next request.
+pub(super) const REPAIR_RESPONSE_BYTES: usize = 12 << 20;
+/// Interval at which the receiver of a snapshot reports its progress to its peers.
+pub(super) const SNAPSHOT_REPORT_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval at which the receiver of a snapshot logs its progress.
+pub(super) const SNAPSHOT_LOG_INTERVAL: Duration = Duration::from_secs(3);
+/// How long the receiver of a snapshot waits for its source, before it starts over with another broker's snapshot.
+pub(super) const SNAPSHOT_RESUME_TIMEOUT: Duration = Duration::from_secs(15);
+/// Backoff after a snapshot did not fit on the disk.
+pub(super) const SNAPSHOT_DISK_FULL_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Maximum number of handshakes in progress. Further connections are rejected.
 pub(super) const HANDSHAKES_MAX: usize = 256;

@@ -82,7 +82,8 @@ use self::{
     monitor::MonitorHandle,
     peers::PeerConnections,
     process::signals::SignalBridge,
-    storage::repair::RepairableFault,
+    startup::BoundSocket,
+    storage::repair::{FaultDetection, RepairableFault, repair},
 };
 use crate::config::Config;
 
@@ -139,11 +140,13 @@ pub(crate) async fn run_on(
         has_stopped.set(true);
     });
     let mut monitor = None;
+    let socket = BoundSocket::new();
     let mut repaired: Option<RepairableFault> = None;
     // A previous process of this broker takes a moment to release its files and sockets, even after a kill.
     let (mut retry_deadline, mut has_logged) = (Instant::now() + limits::STARTUP_RETRY_TIMEOUT, false);
     loop {
-        let served = serve(Rc::clone(&host), config, Arc::clone(&pacer), &mut monitor, stop.as_mut());
+        let served =
+            serve(Rc::clone(&host), config, &socket, Arc::clone(&pacer), &mut monitor, stop.as_mut());
         let result = LocalSet::new().run_until(served).await;
         let Err(error) = &result else { return result };
         if has_stopped.get() {
@@ -167,12 +170,17 @@ pub(crate) async fn run_on(
         let fault =
             error.repairable_fault().filter(|fault| fault.may_recur() || repaired.as_ref() != Some(fault));
         let (Some(fault), Some(monitor)) = (fault, &monitor) else { return result };
+        let detection = match error {
+            ServeError::Corrupt(_) | ServeError::NeedsSnapshot { .. } => FaultDetection::WhileServing,
+            _ if matches!(repaired, Some(RepairableFault::Log(_))) => FaultDetection::AfterRepair,
+            _ => FaultDetection::AtStartup,
+        };
         let what = error_chain::with_causes(error);
         tracing::warn!(what, "repairing this broker from its peers; it will resume serving afterwards");
         let repair_result = LocalSet::new();
         let repair_result = repair_result.run_until(async {
             tokio::select! {
-                repair_result = self::storage::repair::repair(config, &*host, monitor, &fault) => Some(repair_result),
+                repair_result = repair(config, &*host, &socket, monitor, &fault, detection) => Some(repair_result),
                 () = stop.as_mut() => None,
             }
         });
@@ -211,6 +219,7 @@ impl ServeError {
 async fn serve(
     host: Rc<dyn HostEnvironment>,
     config: &Config,
+    socket: &BoundSocket,
     pacer: Arc<IterationPacer>,
     monitor: &mut Option<MonitorHandle>,
     stop: Pin<&mut impl Future<Output = ()>>,
@@ -219,7 +228,7 @@ async fn serve(
         Some(monitor) => monitor,
         none => none.insert(MonitorHandle::start(&config.data, config.http)?),
     };
-    let (broker, checkpoints) = startup::open(config, &*host, pacer)?;
+    let (broker, checkpoints) = startup::open(config, &*host, socket, pacer)?;
     let renewal = host.reload_signal();
     let peers = PeerConnections::start(&broker);
     let relay = relay::Relay::start(&broker, Rc::clone(&peers), monitor.relay_metrics())?;
@@ -241,9 +250,12 @@ async fn serve(
     tracing::info!(address = %broker.network().local_address, data = %config.data.display(), "serving");
     let result = driver.run(stop).await;
     if matches!(result, Err(ServeError::Corrupt(_) | ServeError::NeedsSnapshot { .. })) {
-        // Stop accepting connections, because the process keeps running and will bind the socket again.
+        // Stop accepting connections, because the process keeps running and reuses the socket.
         broker.stop_accepting();
         broker.network().close(CloseCode::Stopping, b"this broker is restarting").await;
+    }
+    if matches!(result, Err(ServeError::Corrupt(_))) {
+        storage::repair::save_state(&broker).await;
     }
     result
 }

@@ -52,7 +52,7 @@ use super::{
 };
 use crate::core::{
     BrokerCore, ClientId, OperationStartCallback, OutgoingResponse, PeerHello, PeerMessage, RaftStateReport,
-    RequestOrigin, StreamId, time::MonotonicTime,
+    RequestOrigin, SnapshotReport, StreamId, time::MonotonicTime,
 };
 
 /// Maximum number of client certificates that the metrics report.
@@ -83,6 +83,13 @@ pub(super) struct BrokerEndpoint {
     pub(super) clients_max: usize,
     /// Whether metrics are served, in which case request latencies are measured.
     pub(super) metrics_enabled: bool,
+}
+
+impl Drop for BrokerEndpoint {
+    fn drop(&mut self) {
+        // The endpoint lives on until its connections have drained, but its successor already uses the same socket.
+        self.socket.stop_receiving();
+    }
 }
 
 impl BrokerEndpoint {
@@ -464,6 +471,14 @@ impl LocalPeer for Broker {
 
     fn raft_state_report(&self) -> Option<RaftStateReport> {
         self.core().raft_state_report()
+    }
+
+    fn handle_snapshot_request(&self, peer: BrokerId, log_end: Option<sequor_wal::LogEnd>) {
+        self.core().handle_snapshot_request(self.now(), peer, log_end);
+    }
+
+    fn handle_snapshot_report(&self, peer: BrokerId, report: SnapshotReport) {
+        self.core().handle_snapshot_report(self.now(), peer, report);
     }
 }
 

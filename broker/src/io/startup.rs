@@ -8,7 +8,7 @@
 //! Startup never creates the data directory: an empty disk at an old path must not look like a new broker. It does
 //! generate the broker's incarnation, once per directory, and fsyncs it before the first message to a peer.
 
-use std::{rc::Rc, sync::Arc, time::Instant};
+use std::{cell::OnceCell, rc::Rc, sync::Arc, time::Instant};
 
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime};
 use sequor_protocol::{BrokerId, ClusterId, Incarnation, Timeline};
@@ -18,7 +18,7 @@ use sequor_transport::{
 };
 use sequor_wal::{
     BrokerIdentity, CorruptionDetails, Disk, Index, OpenError, RecoveredLog, RecoveredVote, RepairPlan,
-    disk::mmap::MmapDisk, has_log, mark_end_lost, snapshot_install,
+    disk::mmap::MmapDisk, has_log, log_start, mark_end_lost, snapshot_install,
 };
 use tokio::sync::watch;
 
@@ -44,6 +44,10 @@ use crate::{
     },
 };
 
+/// The broker's UDP socket, once it is bound. It stays open across repairs, because the address could not be bound
+/// again until the connections of the previous endpoint have drained.
+pub(super) type BoundSocket = OnceCell<Arc<dyn AsyncUdpSocket>>;
+
 /// The resources that a broker acquires before it opens its log.
 pub(super) struct StartupResources {
     pub(super) disk: Arc<dyn Disk>,
@@ -63,12 +67,15 @@ pub(super) struct StartupResources {
 ///
 /// Returns a [`ServeError`] if the directory, the certificates or the address are unusable. Nothing except the
 /// incarnation has then been written to the directory.
-pub(super) fn prepare(config: &Config, host: &dyn HostEnvironment) -> Result<StartupResources, ServeError> {
+pub(super) fn prepare(
+    config: &Config,
+    host: &dyn HostEnvironment,
+    bound: &BoundSocket,
+) -> Result<StartupResources, ServeError> {
     let disk: Arc<dyn Disk> = Arc::new(MmapDisk::open(&config.data)?);
     let unusable = |source| ServeError::Data { dir: config.data.clone(), source };
-    match snapshot_install::finish(&disk).map_err(|error| unusable(OpenError::from(error).into()))? {
-        true => tracing::info!("finished installing the checkpoint and the log received from another broker"),
-        false => snapshot_install::discard(&disk).map_err(|error| unusable(OpenError::from(error).into()))?,
+    if snapshot_install::finish(&disk).map_err(|error| unusable(OpenError::from(error).into()))? {
+        tracing::info!("finished installing the checkpoint and the log received from another broker");
     }
     let mut identity = BrokerIdentity::load(&*disk).map_err(|error| unusable(error.into()))?;
     if let Some(reason) = data_loss_marker::get(&*disk).map_err(|error| unusable(error.into()))? {
@@ -89,8 +96,9 @@ pub(super) fn prepare(config: &Config, host: &dyn HostEnvironment) -> Result<Sta
     let pins = IncarnationPins::load(Arc::clone(&disk)).map_err(|error| unusable(error.into()))?;
     // Bind the socket before reading the log, which may take long. If nothing listens, clients conclude that
     // the broker is gone.
-    let socket = host.socket(&config.listen);
+    let socket = bound.get().cloned().map_or_else(|| host.socket(&config.listen), Ok);
     let socket = socket.map_err(|source| ServeError::Bind { address: config.listen.clone(), source })?;
+    let socket = Arc::clone(bound.get_or_init(|| socket));
     Ok(StartupResources { disk, identity, checkpoint: start, pins, credentials, endpoint_config, socket })
 }
 
@@ -104,11 +112,17 @@ pub(super) fn prepare(config: &Config, host: &dyn HostEnvironment) -> Result<Sta
 pub(super) fn open(
     config: &Config,
     host: &dyn HostEnvironment,
+    bound: &BoundSocket,
     pacer: Arc<IterationPacer>,
 ) -> Result<(Rc<Broker>, CheckpointSchedule), ServeError> {
     let StartupResources { disk, identity, checkpoint: start, pins, credentials, endpoint_config, socket } =
-        prepare(config, host)?;
+        prepare(config, host, bound)?;
     let unusable = |source| ServeError::Data { dir: config.data.clone(), source };
+    let failed = |error| unusable(OpenError::Sync(error).into());
+    if snapshot_install::is_log_discarded(&*disk).map_err(failed)? {
+        return Err(unusable(DataDirError::LogDiscarded));
+    }
+    snapshot_install::discard(&disk).map_err(failed)?;
     let LoadedCheckpoint { start, has_corrupt } = start.map_err(unusable)?;
     let missing_segment =
         RepairPlan::segment_before(&*disk).map_err(|error| unusable(DataDirError::List(error)))?;
@@ -126,9 +140,13 @@ pub(super) fn open(
         // connected to peers before, so it once had both.
         mark_end_lost(&*disk).map_err(|error| unusable(OpenError::from(error).into()))?;
     }
-    let opened = open_log(config, disk, &identity, &start).map_err(|error| match error {
-        DataDirError::Log(OpenError::Corrupt(_)) if start.index() == 0 && missing_segment.is_some() => {
-            DataDirError::NoUsableCheckpoint("the log starts after the only readable checkpoint".into())
+    let starts_after_checkpoint = || match log_start(&*disk) {
+        Ok(Some(before)) => before.index > start.index(),
+        Ok(None) | Err(_) => start.index() == 0 && missing_segment.is_some(),
+    };
+    let opened = open_log(config, Arc::clone(&disk), &identity, &start).map_err(|error| match error {
+        DataDirError::Log(OpenError::Corrupt(_)) if starts_after_checkpoint() => {
+            DataDirError::NoUsableCheckpoint("the log starts after the newest readable checkpoint".into())
         }
         error => error,
     });

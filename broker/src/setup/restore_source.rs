@@ -149,6 +149,11 @@ pub enum SurvivingDataDirError {
         "this broker was installing a snapshot when it stopped: start it once with `sequor serve`, and stop it again"
     )]
     SnapshotInstallPending,
+    /// The broker has deleted its log to receive a snapshot.
+    #[error(
+        "this broker was receiving a snapshot when it stopped, and has no log: use another broker or a backup"
+    )]
+    LogDiscarded,
     /// A file cannot be read.
     #[error(transparent)]
     Disk(#[from] SyncError),
@@ -285,6 +290,9 @@ impl SurvivingDataDir {
         check_finished(dir)?;
         if snapshot_install::is_pending(&disk)? {
             return Err(SurvivingDataDirError::SnapshotInstallPending);
+        }
+        if snapshot_install::is_log_discarded(&disk)? {
+            return Err(SurvivingDataDirError::LogDiscarded);
         }
         let inspection = inspect(&disk)?;
         if matches!(BrokerIdentity::load(&disk), Err(IdentityFileError::NotInitialised)) {

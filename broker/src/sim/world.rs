@@ -98,8 +98,8 @@ pub(super) enum SimEvent {
     // A peer notifies the broker that it was removed from the cluster.
     Removed { broker: u64, boot: u64 },
     Start { broker: u64 },
-    // The next chunk of the leader's snapshot reaches a broker that was too far behind.
-    SnapshotChunk { broker: u64, leader: u64, boot: u64 },
+    // The next chunk of a snapshot reaches a broker.
+    SnapshotChunk { broker: u64, source: u64, boot: u64 },
     Resume { broker: u64, boot: u64 },
     // A CPU-starved broker has to wait for its next time slice.
     WaitForCpu { broker: u64, wait_us: u64, until: MonotonicTime },
@@ -640,8 +640,8 @@ impl SimWorld {
             SimEvent::RunOperator => self.run_operator(),
             SimEvent::Removed { broker, boot } => self.handle_removal_notice(broker, boot),
             SimEvent::Start { broker } => self.start(broker),
-            SimEvent::SnapshotChunk { broker, leader, boot } => {
-                self.receive_snapshot_chunk(broker, leader, boot)
+            SimEvent::SnapshotChunk { broker, source, boot } => {
+                self.receive_snapshot_chunk(broker, source, boot)
             }
             SimEvent::Resume { broker, boot } if self.machine(broker).boot == boot => self.resume(broker),
             SimEvent::Resume { .. } => Ok(()),

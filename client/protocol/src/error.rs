@@ -542,14 +542,21 @@ pub enum MembershipError {
         /// Number of voters after the change.
         voters: u64,
     },
+    /// The member is still receiving a snapshot.
+    ReceivingSnapshot {
+        /// Share of the snapshot's entries that the member has stored, from 0 to 100.
+        percent: u8,
+    },
 }
 
 impl MembershipError {
     fn class(self) -> RetryClass {
         match self {
-            Self::ChangeInProgress | Self::Unreachable | Self::Lagging { .. } | Self::NoQuorum { .. } => {
-                RetryClass::Backoff
-            }
+            Self::ChangeInProgress
+            | Self::Unreachable
+            | Self::Lagging { .. }
+            | Self::NoQuorum { .. }
+            | Self::ReceivingSnapshot { .. } => RetryClass::Backoff,
             Self::UnknownMember
             | Self::IdAlreadyUsed { .. }
             | Self::Conflict { .. }
@@ -579,6 +586,9 @@ impl std::fmt::Display for MembershipError {
                 f.write_str("cannot be changed yet: another membership change is in progress")
             }
             Self::Unreachable => f.write_str("does not respond to the leader: is it running?"),
+            Self::ReceivingSnapshot { percent } => {
+                write!(f, "has received {percent}% of a snapshot: `sequor member list` shows its progress")
+            }
             Self::Lagging { lag } => write!(f, "is {lag} log entries behind the leader"),
             Self::NoQuorum { reachable, voters } => write!(
                 f,

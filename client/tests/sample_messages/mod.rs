@@ -235,6 +235,7 @@ fn members() -> ListMembersResponse {
         role: MemberRole::Learner,
         replaces: Some(BrokerId(3)),
         lag: Some(17),
+        snapshot: Some(sequor_client::protocol::SnapshotProgress { received_bytes: 3 << 20, percent: 40 }),
     };
     let genesis = EncodedInitialConfig {
         timeline: Timeline([0x11; 16]),

@@ -6,7 +6,7 @@ use sequor_client::{
     CallError, Client, Config,
     protocol::{
         BrokerCounters, BrokerId, BrokerStatus, GetStatusResponse, ListMembersRequest, Member, MemberRole,
-        RaftRole, SegmentResourceKind, StateHash,
+        RaftRole, SegmentResourceKind, SnapshotProgress, StateHash,
     },
 };
 use serde::{Serialize, Serializer};
@@ -67,6 +67,9 @@ pub struct BrokerStatusRow {
     pub reachable: bool,
     /// Whether the broker is a voter. A learner does not count toward the quorum.
     pub voter: bool,
+    /// The progress of the snapshot that the broker is receiving. Such a broker does not respond to clients.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<SnapshotProgress>,
     /// Counters since the broker started: fsyncs, blocks, batches and so on.
     pub counters: Option<BrokerCounters>,
     /// Hashes of the broker's state machine at some recent indexes.
@@ -103,6 +106,7 @@ impl BrokerStatusRow {
             exhausted: status.and_then(|status| status.exhausted),
             reachable: status.is_some(),
             voter: true,
+            snapshot: None,
             counters: status.map(|status| status.counters),
             hashes: Vec::new(),
         }
@@ -125,6 +129,8 @@ pub struct KnownBrokers {
     pub brokers: Vec<Member>,
     /// The brokers that are not voters.
     learners: Vec<BrokerId>,
+    /// The progress of the brokers that are receiving a snapshot.
+    snapshots: BTreeMap<BrokerId, SnapshotProgress>,
     /// Whether a leader confirmed the membership.
     pub(crate) is_from_leader: bool,
 }
@@ -151,7 +157,9 @@ impl KnownBrokers {
             let non_voters = present.members.iter().filter(|member| member.role == MemberRole::Learner);
             learners.extend(non_voters.map(|member| member.id));
         }
-        Ok(Self { brokers, learners, is_from_leader: present.is_some() })
+        let members = present.iter().flat_map(|present| &present.members);
+        let snapshots = members.filter_map(|member| Some((member.id, member.snapshot?))).collect();
+        Ok(Self { brokers, learners, snapshots, is_from_leader: present.is_some() })
     }
 
     /// Requests the status of these brokers, like [`fetch_rows`], and marks the learners.
@@ -171,7 +179,10 @@ impl KnownBrokers {
     /// Returns one row per broker, including those without a report.
     pub fn rows(&self, reports: &BTreeMap<u64, GetStatusResponse>) -> Vec<BrokerStatusRow> {
         let mut rows = rows(&self.brokers, reports);
-        rows.iter_mut().for_each(|row| row.voter = !self.learners.contains(&BrokerId(row.id)));
+        for row in &mut rows {
+            row.voter = !self.learners.contains(&BrokerId(row.id));
+            row.snapshot = self.snapshots.get(&BrokerId(row.id)).copied().filter(|_| !row.reachable);
+        }
         rows
     }
 }

@@ -20,7 +20,7 @@ use sequor_client::{
     Address, CallError, Client,
     protocol::{
         BrokerId, ChangeMemberRequest, ListMembersRequest, ListMembersResponse, Member, MemberChange,
-        MemberInfo, MemberRole, RetryClass,
+        MemberInfo, MemberRole, RetryClass, SnapshotProgress,
     },
 };
 use serde::Serialize;
@@ -281,13 +281,14 @@ struct MemberJson<'a> {
     is_leader: bool,
     replaces: Option<u64>,
     lag_entries: Option<u64>,
+    snapshot: Option<SnapshotProgress>,
 }
 
 async fn list(client: &Client, format: OutputFormat) -> Result<(), CliError> {
     let mut output = BufferedStdout::new();
     let mut table = Table::new(["broker", "address", "role", "log"]);
     let ListMembersResponse { members, leader, .. } = client.call(ListMembersRequest).await?;
-    for MemberInfo { id, address, role, replaces, lag } in &members {
+    for MemberInfo { id, address, role, replaces, lag, snapshot } in &members {
         let leads = leader == Some(*id);
         if format == OutputFormat::Json {
             let (id, replaces) = (id.0, replaces.map(|id| id.0));
@@ -298,6 +299,7 @@ async fn list(client: &Client, format: OutputFormat) -> Result<(), CliError> {
                 is_leader: leads,
                 replaces,
                 lag_entries: *lag,
+                snapshot: *snapshot,
             });
             continue;
         }
@@ -309,10 +311,11 @@ async fn list(client: &Client, format: OutputFormat) -> Result<(), CliError> {
             (MemberRole::Joining, _) => "joining".to_owned(),
             (MemberRole::Leaving | MemberRole::Left, _) => "leaving".to_owned(),
         };
-        let (log, style) = match lag {
-            Some(0) => ("complete".to_owned(), RowStyle::Plain),
-            Some(lag) => (format!("{lag} behind"), RowStyle::Plain),
-            None => ("no response".to_owned(), RowStyle::Bad),
+        let (log, style) = match (snapshot, lag) {
+            (Some(progress), _) => (format!("receiving a snapshot: {progress}"), RowStyle::Plain),
+            (None, Some(0)) => ("complete".to_owned(), RowStyle::Plain),
+            (None, Some(lag)) => (format!("{lag} behind"), RowStyle::Plain),
+            (None, None) => ("no response".to_owned(), RowStyle::Bad),
         };
         table.row(style, [id.to_string(), address.clone(), role_text, log]);
     }

@@ -94,7 +94,7 @@ fn render(rows: &[BrokerStatusRow]) -> String {
             row.id.to_string(),
             sanitize(&row.address),
             sanitize(row.version.as_deref().unwrap_or("-")),
-            row.role.map_or("unreachable", role).to_owned(),
+            row.role.map_or(row.snapshot.map_or("unreachable", |_| "receiving a snapshot"), role).to_owned(),
             number(row.term),
             number(row.leader),
             number(row.last_index),

@@ -169,6 +169,9 @@ fn zero_fill(path: &Path, file: &File, bytes: u64, priority: &IoPriority) -> io:
         Err(Errno::OPNOTSUPP | Errno::INTR) => false,
         Err(error) => return Err(error.into()),
     };
+    if is_reserved && priority.skips_zero_fill() {
+        return file.sync_all();
+    }
     let flags = OFlags::DIRECT.bits().try_into().expect("open flags fit in an int");
     let direct = OpenOptions::new().write(true).custom_flags(flags).open(path);
     // Direct I/O needs a page-aligned buffer, which an anonymous map provides.

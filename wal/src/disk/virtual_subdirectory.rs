@@ -8,7 +8,7 @@ use super::{Disk, FixedSizeFile};
 use crate::IoPriority;
 
 /// A [`Disk`] view of the files of another disk that have a given prefix. Names are passed and listed without the
-/// prefix.
+/// prefix. The view stages bulk transfers, so it creates files at full speed and does not zero-fill them.
 #[derive(Clone, Debug)]
 pub struct VirtualSubdirectory {
     disk: Arc<dyn Disk>,
@@ -33,8 +33,8 @@ impl Disk for VirtualSubdirectory {
         Ok(names.filter_map(|name| Some(name.strip_prefix(self.prefix)?.to_owned())).collect())
     }
 
-    fn create(&self, name: &str, bytes: u64, priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
-        self.disk.create(&self.name(name), bytes, priority)
+    fn create(&self, name: &str, bytes: u64, _: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
+        self.disk.create(&self.name(name), bytes, &IoPriority::bulk())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {

@@ -76,6 +76,18 @@ impl SegmentTable {
     /// Id of the section of a checkpoint that holds the table.
     pub const SECTION: u32 = u32::MAX - 1;
 
+    /// Returns a table without segments, for a log that starts after the entry `start`.
+    #[must_use]
+    pub fn empty(incarnation: [u8; 16], start: EntryId) -> Self {
+        Self { incarnation, start, highest_term_entry: start, terms: TermMap::new(start), rows: Vec::new() }
+    }
+
+    /// Returns the incarnation of the data directory whose segments the table describes.
+    #[must_use]
+    pub fn incarnation(&self) -> [u8; 16] {
+        self.incarnation
+    }
+
     /// Returns the position of the last entry before the segment `file`, whose file need not exist any more. Returns
     /// `None` if the segment is not in the table.
     #[must_use]

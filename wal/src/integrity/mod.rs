@@ -5,4 +5,5 @@ pub(crate) mod inspection;
 pub(crate) mod repair;
 pub(crate) mod salvage_entries;
 pub(crate) mod scrub;
+pub(crate) mod segment_ranges;
 pub(crate) mod serve_repair_requests;

@@ -37,7 +37,10 @@ use crate::{
         block::{self, BlockKind, ChecksumSalt, HEADER_BYTES as BLOCK_HEADER_BYTES},
         segment::{self, DecodedHeader, ScanItem, SegmentHeader},
     },
-    integrity::salvage_entries::{SalvagedEntry, salvage_block, salvage_entries},
+    integrity::{
+        salvage_entries::{SalvagedEntry, salvage_block, salvage_entries},
+        segment_ranges::{SegmentFile, SegmentRanges},
+    },
     recovery::{detect_lost_segments::check_end, segment_scan::segments_of},
 };
 
@@ -65,6 +68,13 @@ pub trait RepairSource {
     fn entries(&mut self, gap: MissingEntryRange) -> io::Result<Vec<Entry>>;
 }
 
+/// Supplies entries that were fetched in advance, in the order of the gaps.
+impl RepairSource for std::vec::IntoIter<Entry> {
+    fn entries(&mut self, _: MissingEntryRange) -> io::Result<Vec<Entry>> {
+        Ok(Vec::from_iter(self.next()))
+    }
+}
+
 /// The plan for repairing a corrupt segment: the entries that were salvaged, and the gaps to fetch.
 #[derive(Debug)]
 pub struct RepairPlan {
@@ -80,6 +90,8 @@ pub struct RepairPlan {
     is_spare: bool,
     /// Whether it is certain that no entries after `last` were lost.
     is_end_known: bool,
+    /// Whether the repair also trims the log up to `prev_entry`.
+    trims_log: bool,
 }
 
 #[derive(Debug)]
@@ -162,12 +174,20 @@ impl RepairPlan {
         let (bytes, is_complete_file) = read_salvageable(disk, file, header.bytes)?;
         let salvaged = salvage_entries(&header, &bytes);
 
-        let earlier = EarlierSegments::read(disk, &names, id, incarnation, start)?;
+        let items = segment::scan(&header, &bytes).items;
+        let is_corrupt =
+            items.iter().any(|item| matches!(item, ScanItem::Fault(fault) if fault.is_proven_corrupt));
         let first = bytes.slice(usize::try_from(header.first_position()).expect("within the file")..);
+        let verified = verified_predecessor(&header, &first);
+        let earlier = match verified {
+            // The fault is in this segment, and its start is known, so the earlier segments need not be read.
+            Some(end) if is_corrupt => EarlierSegments { previous: None, end, committed: start },
+            _ => EarlierSegments::read(disk, &names, id, incarnation, start)?,
+        };
         let claimed =
             first.first_chunk().and_then(|head| block::BlockHeader::decode(head, first.len() as u64).ok());
         let claimed = claimed.map(|block| block.predecessor()).filter(|before| *before == earlier.end);
-        let before = match verified_predecessor(&header, &first).or(claimed) {
+        let before = match verified.or(claimed) {
             Some(before) if before.index <= earlier.end.index || earlier.previous.is_none() => before,
             // The previous segment has lost its end, which recovery reports at the first block of this segment. Repair
             // the previous segment instead.
@@ -175,7 +195,7 @@ impl RepairPlan {
             // Even if the unreadable first block was a truncation, it cannot have hidden committed entries.
             None => earlier.committed,
         };
-        let blocks = segment::scan(&header, &bytes).items.into_iter().filter_map(|item| match item {
+        let blocks = items.into_iter().filter_map(|item| match item {
             ScanItem::Block(_, block) => Some(block),
             ScanItem::Fault(_) => None,
         });
@@ -210,6 +230,7 @@ impl RepairPlan {
             parts,
             hidden_segments: hidden,
             is_spare,
+            trims_log: false,
         })
     }
 
@@ -223,8 +244,9 @@ impl RepairPlan {
         before: EntryId,
     ) -> Result<Option<EntryId>, OpenError> {
         let mut is_next = true;
-        for (name, later) in segments_of(names).filter(|(_, later)| *later > id) {
-            let Some((reason, predecessor)) = first_block(disk, name, later)? else {
+        for (_, later) in segments_of(names).filter(|(_, later)| *later > id) {
+            let is_wanted = |kind| is_next || kind == BlockKind::Truncation;
+            let Some((reason, predecessor)) = first_block_if(disk, later, is_wanted)? else {
                 // This is a spare segment, or another corrupt segment. If both segments are lost, the repaired segment
                 // receives the entries of both.
                 is_next &= last.is_none();
@@ -250,8 +272,8 @@ impl RepairPlan {
         last: EntryId,
     ) -> Result<Vec<SegmentHeader>, OpenError> {
         let mut between = Vec::new();
-        for (name, id) in segments_of(names).filter(|(_, id)| *id > header.segment) {
-            match first_block(disk, name, id)? {
+        for (_, id) in segments_of(names).filter(|(_, id)| *id > header.segment) {
+            match first_block(disk, id)? {
                 Some((BlockKind::Truncation, predecessor)) if predecessor.index <= last.index => {
                     return Ok(between);
                 }
@@ -295,6 +317,27 @@ impl RepairPlan {
         })
     }
 
+    /// Omits the entries up to `entry` from the repair. [`Self::write`] then also deletes the segments before it,
+    /// possibly including the corrupt one. Before that call, the caller must store a checkpoint that needs none of
+    /// these entries, and whose last entry is in this log.
+    ///
+    /// # Panics
+    /// Panics if `entry` precedes the segment.
+    pub fn trim_to(&mut self, entry: EntryId) {
+        assert!(entry.index >= self.prev_entry.index, "the trim reaches the corrupt segment");
+        self.parts.retain_mut(|part| match part {
+            RepairPart::Salvaged(_, id) => id.index > entry.index,
+            RepairPart::Missing(gap) => {
+                if gap.prev_entry.index < entry.index {
+                    gap.prev_entry = entry;
+                }
+                gap.last_entry.index > entry.index
+            }
+        });
+        self.prev_entry = entry;
+        self.trims_log = true;
+    }
+
     /// Returns the file name of the segment.
     #[must_use]
     pub fn file(&self) -> String {
@@ -311,7 +354,27 @@ impl RepairPlan {
     /// - [`RepairError::Read`] or [`RepairError::Write`] if the disk fails.
     ///
     /// After an error, the corrupt file is still in place.
-    pub fn write(mut self, disk: &dyn Disk, source: &mut dyn RepairSource) -> Result<u64, RepairError> {
+    pub fn write(self, disk: &dyn Disk, source: &mut dyn RepairSource) -> Result<u64, RepairError> {
+        if !self.trims_log {
+            return self.rewrite(disk, source);
+        }
+        let mut ranges =
+            SegmentRanges::read(disk).map_err(|source| io_error("list", "the data directory", source))?;
+        ranges.verify_around(disk, self.prev_entry.index);
+        let first_needed =
+            ranges.newest_starting_by(self.prev_entry.index).map_or(0, |at| ranges.used[at].id);
+        let is_obsolete = self.last.index < self.prev_entry.index;
+        let first_kept = first_needed.max(self.header.segment + u64::from(is_obsolete));
+        let fetched = if first_kept == self.header.segment { self.rewrite(disk, source)? } else { 0 };
+        // Delete the oldest first. After a crash, recovery reports the remaining ones as corrupt again.
+        for start in ranges.used.iter().take_while(|start| start.id < first_kept) {
+            let name = segment::file_name(start.id);
+            disk.remove(&name).map_err(|source| SyncError::new("remove", &name, source))?;
+        }
+        Ok(fetched)
+    }
+
+    fn rewrite(mut self, disk: &dyn Disk, source: &mut dyn RepairSource) -> Result<u64, RepairError> {
         let file = self.file();
         let (mut entries, mut fetched) = (Vec::new(), 0);
         for part in &self.parts {
@@ -540,7 +603,7 @@ fn fetch(
 
 /// Returns the header of segment `id`. If that header is unreadable, derives it from the nearest readable one: all
 /// segments have the same size and alignment unless the settings were changed.
-fn infer_header(disk: &dyn Disk, names: &[String], id: u64) -> Result<SegmentHeader, RepairError> {
+pub(crate) fn infer_header(disk: &dyn Disk, names: &[String], id: u64) -> Result<SegmentHeader, RepairError> {
     let mut others: Vec<(&str, u64)> = segments_of(names).collect();
     others.sort_by_key(|(_, other)| other.abs_diff(id));
     for (name, other) in others {
@@ -561,7 +624,7 @@ fn open(disk: &dyn Disk, name: &str) -> Result<Arc<dyn FixedSizeFile>, OpenError
 
 /// Reads as much of a corrupt file as possible, and returns whether the whole file was readable. Bad sectors and a
 /// missing file read as zeros.
-fn read_salvageable(disk: &dyn Disk, name: &str, bytes: u64) -> Result<(Bytes, bool), OpenError> {
+pub(crate) fn read_salvageable(disk: &dyn Disk, name: &str, bytes: u64) -> Result<(Bytes, bool), OpenError> {
     const CHUNK_BYTES: usize = 4096;
     let mut content = vec![0; usize::try_from(bytes.min(segment::SEGMENT_BYTES_MAX)).expect("bounded")];
     let handle = match disk.open(name) {
@@ -584,21 +647,22 @@ fn read_salvageable(disk: &dyn Disk, name: &str, bytes: u64) -> Result<(Bytes, b
 
 /// Returns the [`BlockKind`] and the predecessor of the first block in a segment, or `None` if the segment does not
 /// start with a usable block.
-pub(crate) fn first_block(
+pub(crate) fn first_block(disk: &dyn Disk, id: u64) -> Result<Option<(BlockKind, EntryId)>, OpenError> {
+    first_block_if(disk, id, |_| true)
+}
+
+/// Like [`first_block`], but reads only the header of a block whose kind is not wanted, and returns `None` for it.
+fn first_block_if(
     disk: &dyn Disk,
-    name: &str,
     id: u64,
+    is_wanted: impl Fn(BlockKind) -> bool,
 ) -> Result<Option<(BlockKind, EntryId)>, OpenError> {
-    let handle = disk.open_cached(name).map_err(|source| io_error("open", name, source))?;
-    let failed = |source| io_error("read", name, source);
-    let mut head = [0; segment::HEADER_BYTES];
-    handle.read_into(0, &mut head).map_err(failed)?;
-    let DecodedHeader::Valid(header) = SegmentHeader::read(&head, id, handle.bytes()) else {
-        return Ok(None);
-    };
-    let (position, mut head) = (header.first_position(), [0; BLOCK_HEADER_BYTES]);
-    handle.read_into(position, &mut head).map_err(failed)?;
-    let Ok(first) = block::BlockHeader::decode(&head, handle.bytes() - position) else { return Ok(None) };
+    let failed = |source| io_error("read", &segment::file_name(id), source);
+    let Some(file) = SegmentFile::open(disk, id).map_err(failed)? else { return Ok(None) };
+    let first = file.first_block_header().map_err(failed)?;
+    let Some(first) = first.filter(|first| is_wanted(first.kind)) else { return Ok(None) };
+    let SegmentFile { handle, header } = file;
+    let position = header.first_position();
     let mut bytes = vec![0; usize::try_from(first.bytes()).expect("a block fits into memory")];
     handle.read_into(position, &mut bytes).map_err(failed)?;
     let block =

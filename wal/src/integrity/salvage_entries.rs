@@ -1,17 +1,24 @@
 //! Salvages entries from a possibly corrupt segment, by verifying the chained checksum of each entry individually.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    io,
+    sync::Arc,
+};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use crate::{
-    Entry, EntryId, Index,
+    Entry, EntryId, FixedSizeFile, Index,
     format::{
         block,
         entry::{self, ENTRY_HEADER_BYTES},
         segment::SegmentHeader,
     },
 };
+
+/// Minimum size of one read from a segment file, in bytes.
+const READ_BYTES_MIN: usize = 1 << 20;
 
 /// An entry whose chained checksum continues from the recorded checksum of the previous entry.
 #[derive(Debug)]
@@ -24,25 +31,74 @@ pub(crate) struct SalvagedEntry {
 /// Returns all entries of a segment whose checksums verify, from both valid and corrupt blocks.
 pub(crate) fn salvage_entries(header: &SegmentHeader, bytes: &Bytes) -> BTreeMap<Index, SalvagedEntry> {
     let mut salvaged = BTreeMap::new();
-    let mut position = header.first_position();
-    while position < header.bytes {
-        let from = bytes.slice(usize::try_from(position).expect("the segment is in memory")..);
-        let head = from.first_chunk().filter(|_| block::has_magic(&from));
-        let block = head.and_then(|head| block::BlockHeader::decode(head, from.len() as u64).ok());
-        let mut length = 0;
-        if let Some(block) = block.filter(|block| block.segment == header.segment) {
-            let before = salvaged.len();
-            for found in salvage_block(&block, &from) {
-                salvaged.entry(found.entry.index).or_insert(found);
-            }
-            // Trust the block length only if every entry verified. Otherwise the length itself may be corrupt.
-            if salvaged.len() - before == block.entries as usize {
-                length = block.bytes();
-            }
-        }
-        position += block::align_up(length.max(1), header.alignment);
+    let mut cursor = SalvageCursor::new(*header, None);
+    cursor.buffer = bytes.slice(header.alignment as usize..);
+    while let Some(found) = cursor.next_entry().expect("the cursor has no file to read") {
+        salvaged.entry(found.entry.index).or_insert(found);
     }
     salvaged
+}
+
+/// Reads a segment sequentially, and yields the entries whose checksums verify. Reads each byte at most once.
+#[derive(Debug)]
+pub(crate) struct SalvageCursor {
+    header: SegmentHeader,
+    /// The segment's file, or `None` if `buffer` holds the rest of the segment.
+    file: Option<Arc<dyn FixedSizeFile>>,
+    /// Byte offset of the next possible block.
+    position: u64,
+    /// The bytes from `position` on that were already read.
+    buffer: Bytes,
+    /// The remaining entries of the last block.
+    entries: VecDeque<SalvagedEntry>,
+}
+
+impl SalvageCursor {
+    pub(crate) fn new(header: SegmentHeader, file: Option<Arc<dyn FixedSizeFile>>) -> Self {
+        Self {
+            header,
+            file,
+            position: header.first_position(),
+            buffer: Bytes::new(),
+            entries: VecDeque::new(),
+        }
+    }
+
+    /// Returns the next valid entry in file order, or `None` at the end of the file.
+    pub(crate) fn next_entry(&mut self) -> io::Result<Option<SalvagedEntry>> {
+        while self.entries.is_empty() && self.position < self.header.bytes {
+            self.fill(block::HEADER_BYTES)?;
+            let remaining = self.header.bytes - self.position;
+            let head = self.buffer.first_chunk().filter(|_| block::has_magic(&self.buffer));
+            let block = head.and_then(|head| block::BlockHeader::decode(head, remaining).ok());
+            let mut length = 1;
+            if let Some(block) = block.filter(|block| block.segment == self.header.segment) {
+                self.fill(block::HEADER_BYTES + block.length as usize)?;
+                self.entries.extend(salvage_block(&block, &self.buffer));
+                // Trust the block length only if valid entries fill it. Otherwise the length itself may be corrupt.
+                let verified: usize = self.entries.iter().map(|found| found.entry.encoded_bytes()).sum();
+                if verified == block.length as usize {
+                    length = block.bytes();
+                }
+            }
+            let step = block::align_up(length, self.header.alignment);
+            self.position += step;
+            self.buffer.advance(self.buffer.len().min(step as usize));
+        }
+        Ok(self.entries.pop_front())
+    }
+
+    /// Extends the buffer to at least `bytes` bytes, or to the end of the file.
+    fn fill(&mut self, bytes: usize) -> io::Result<()> {
+        let buffered = self.buffer.len();
+        let Some(file) = self.file.as_ref().filter(|_| buffered < bytes) else { return Ok(()) };
+        let remaining = (self.header.bytes - self.position) as usize;
+        let mut buffer = vec![0; bytes.max(READ_BYTES_MIN).min(remaining)];
+        buffer[..buffered].copy_from_slice(&self.buffer);
+        file.read_into(self.position + buffered as u64, &mut buffer[buffered..])?;
+        self.buffer = buffer.into();
+        Ok(())
+    }
 }
 
 /// Returns the entries of the block at the start of `from` whose checksums verify.

@@ -4,49 +4,106 @@
 //! corrupt in different places. The requester sends the position and chained checksum of the entry before its gap, and
 //! receives only entries that continue that chain.
 
-use std::{collections::BTreeMap, io};
-
-use bytes::Bytes;
+use std::io;
 
 use crate::{
     Disk, Entry, EntryId, Index, MissingEntryRange,
-    format::segment::{self, DecodedHeader, SegmentHeader},
     integrity::{
-        repair::first_block,
-        salvage_entries::{SalvagedEntry, salvage_entries},
+        salvage_entries::{SalvageCursor, SalvagedEntry},
+        segment_ranges::{SegmentFile, SegmentRanges},
     },
-    recovery::segment_scan::segments_of,
 };
 
-/// Maximum number of segments to search: spare segments, the segment that should hold the entry, and the segments
-/// before it if it starts with a truncation.
-const SEGMENTS_MAX: usize = 8;
+/// Reads consecutive entries from the segment files. It reads each intact segment once, from front to back.
+#[derive(Debug)]
+pub struct SequentialReader {
+    segments: SegmentRanges,
+    /// The entry that precedes the next one to return.
+    position: EntryId,
+    current: Option<VisibleEntries>,
+}
+
+/// The entries of one segment that no later segment hides.
+#[derive(Debug)]
+struct VisibleEntries {
+    cursor: SalvageCursor,
+    last_index: Index,
+}
+
+impl VisibleEntries {
+    /// Reads on to the entry that follows `before`. Returns `None` if the segment has no intact copy of it.
+    fn next_after(&mut self, before: EntryId) -> Option<SalvagedEntry> {
+        if before.index >= self.last_index {
+            return None;
+        }
+        std::iter::from_fn(|| self.cursor.next_entry().ok()?).find(|found| found.prev_entry == before)
+    }
+}
+
+impl SequentialReader {
+    /// Creates a reader for the entries after `position`. It may not see entries that are written later.
+    ///
+    /// # Errors
+    /// Returns an I/O error if the directory cannot be listed.
+    pub fn new(disk: &dyn Disk, position: EntryId) -> io::Result<Self> {
+        Ok(Self { segments: SegmentRanges::read(disk)?, position, current: None })
+    }
+
+    /// Returns the entry that precedes the next one to read.
+    #[must_use]
+    pub fn position(&self) -> EntryId {
+        self.position
+    }
+
+    /// Returns the next entries up to the index `until`. Stops once they have `bytes` bytes, or before an entry that is
+    /// missing, corrupt or unreadable.
+    pub fn read(&mut self, disk: &dyn Disk, until: Index, bytes: usize) -> Vec<Entry> {
+        let mut entries = Vec::new();
+        let mut read_bytes = 0;
+        while self.position.index < until && read_bytes < bytes {
+            let Some(next) = self.next_entry(disk) else { break };
+            self.position = next.id;
+            read_bytes += next.entry.encoded_bytes();
+            entries.push(next.entry);
+        }
+        entries
+    }
+
+    fn next_entry(&mut self, disk: &dyn Disk) -> Option<SalvagedEntry> {
+        let next = self.current.as_mut().and_then(|current| current.next_after(self.position));
+        // If the search fails, a corrupt block header may have misdirected it.
+        next.or_else(|| self.seek(disk))
+            .or_else(|| self.segments.verify_around(disk, self.position.index).then(|| self.seek(disk))?)
+    }
+
+    /// Searches for the next entry in the segment that should hold it, and in the later ones whose start is unknown.
+    fn seek(&mut self, disk: &dyn Disk) -> Option<SalvagedEntry> {
+        self.current = None;
+        let from = self.segments.newest_starting_by(self.position.index).unwrap_or(0);
+        let mut last_index = Index::MAX;
+        for start in self.segments.used[from..].iter().rev() {
+            if let Some(before) = start.prev_entry.filter(|before| before.index > self.position.index) {
+                // The log continues in this segment. Entries beyond that point in earlier segments were truncated.
+                last_index = last_index.min(before.index);
+            } else if let Ok(Some(cursor)) = open_cursor(disk, start.id) {
+                let mut entries = VisibleEntries { cursor, last_index };
+                if let Some(next) = entries.next_after(self.position) {
+                    self.current = Some(entries);
+                    return Some(next);
+                }
+            }
+        }
+        None
+    }
+}
 
 /// Returns the entries of `gap` that this disk holds, starting with the first, up to about `bytes_max` bytes. The
-/// result is empty if the first entry is missing or corrupt.
+/// result is empty if the first entry is missing or corrupt. [`SequentialReader`] is cheaper for a long range.
 ///
 /// # Errors
 /// Returns an I/O error if the directory cannot be listed. Unreadable segments are skipped.
 pub fn read_gap_entries(disk: &dyn Disk, gap: MissingEntryRange, bytes_max: usize) -> io::Result<Vec<Entry>> {
-    let first = gap.prev_entry.index + 1;
-    let names = disk.list()?;
-    let segments: Vec<(&str, u64)> = segments_of(&names).collect();
-    let (mut searched, mut last) = (0, Index::MAX);
-    for (name, id) in segments.into_iter().rev() {
-        // The index of the entry that precedes the segment's first block. `None` for a spare segment, or if the start
-        // of the segment is corrupt.
-        let before = first_block(disk, name, id).ok().flatten().map(|(_, before)| before.index);
-        if before.is_none_or(|before| before < first) {
-            let found = gap_entries_in_segment(disk, name, id, gap, last, bytes_max).unwrap_or_default();
-            searched += 1;
-            if !found.is_empty() || searched == SEGMENTS_MAX {
-                return Ok(found);
-            }
-        }
-        // The log continues where a later segment starts. Entries beyond that point in earlier segments were truncated.
-        last = before.map_or(last, |before| before.min(last));
-    }
-    Ok(Vec::new())
+    Ok(SequentialReader::new(disk, gap.prev_entry)?.read(disk, gap.last_entry.index, bytes_max))
 }
 
 /// The result of searching the segment files for an entry.
@@ -67,12 +124,11 @@ pub enum EntryLookupResult {
 /// # Errors
 /// Returns an I/O error if the directory or a segment cannot be read.
 pub fn find_entry(disk: &dyn Disk, index: Index) -> io::Result<EntryLookupResult> {
-    let names = disk.list()?;
-    let segments: Vec<(&str, u64)> = segments_of(&names).collect();
+    let mut segments = SegmentRanges::read(disk)?;
+    segments.verify_around(disk, index);
     let mut is_last = true;
-    for (name, id) in segments.into_iter().rev() {
-        let before = first_block(disk, name, id).ok().flatten().map(|(_, before)| before);
-        match before {
+    for start in segments.used.iter().rev() {
+        match start.prev_entry {
             Some(before) if before.index == index => return Ok(EntryLookupResult::Found(before)),
             Some(before) if before.index > index => {
                 is_last = false;
@@ -80,52 +136,29 @@ pub fn find_entry(disk: &dyn Disk, index: Index) -> io::Result<EntryLookupResult
             }
             _ => {}
         }
-        let salvaged = salvage_segment(disk, name, id)?;
-        let highest = salvaged.last_key_value().map(|(highest, _)| *highest);
-        match (salvaged.get(&index), before) {
-            (Some(found), _) => return Ok(EntryLookupResult::Found(found.id)),
-            (None, Some(before)) if is_last && highest.unwrap_or(before.index) < index => {
-                return Ok(EntryLookupResult::AfterLog);
+        let Some(mut cursor) = open_cursor(disk, start.id)? else { continue };
+        let mut highest = None;
+        while let Some(found) = cursor.next_entry()? {
+            if found.id.index == index {
+                return Ok(EntryLookupResult::Found(found.id));
             }
-            (None, Some(_)) => return Ok(EntryLookupResult::Corrupt),
+            highest = highest.max(Some(found.id.index));
+        }
+        match start.prev_entry {
+            Some(_) if is_last && highest < Some(index) => return Ok(EntryLookupResult::AfterLog),
+            Some(_) => return Ok(EntryLookupResult::Corrupt),
             // A spare segment, or a segment whose start is corrupt.
-            (None, None) => is_last &= highest.is_none(),
+            None => is_last &= highest.is_none(),
         }
     }
     // An empty log ends before any entry.
     Ok(if is_last { EntryLookupResult::AfterLog } else { EntryLookupResult::BeforeLog })
 }
 
-/// Returns the entries of a segment whose checksums verify, from both valid and corrupt blocks.
-fn salvage_segment(disk: &dyn Disk, name: &str, id: u64) -> io::Result<BTreeMap<Index, SalvagedEntry>> {
-    let (region, mut bytes) = (disk.open_cached(name)?, Vec::new());
-    segment::read_whole(&*region, &mut bytes)?;
-    let DecodedHeader::Valid(header) = SegmentHeader::read(&bytes, id, region.bytes()) else {
-        return Ok(BTreeMap::new());
-    };
-    Ok(salvage_entries(&header, &Bytes::from(bytes)))
-}
-
-/// Returns the entries of `gap` that one segment holds, up to the index `last`.
-fn gap_entries_in_segment(
-    disk: &dyn Disk,
-    name: &str,
-    id: u64,
-    gap: MissingEntryRange,
-    last: Index,
-    bytes_max: usize,
-) -> io::Result<Vec<Entry>> {
-    let salvaged = salvage_segment(disk, name, id)?;
-    let (mut found, mut after, mut size) = (Vec::new(), gap.prev_entry, 0);
-    while let Some(next) = salvaged.get(&(after.index + 1)).filter(|next| next.prev_entry == after) {
-        size += next.entry.encoded_bytes();
-        if after.index >= gap.last_entry.index.min(last) || size > bytes_max && !found.is_empty() {
-            break;
-        }
-        // Copy the data, so that the entries do not keep the whole segment in memory.
-        let data = Bytes::copy_from_slice(&next.entry.data);
-        found.push(Entry { data, ..next.entry.clone() });
-        after = next.id;
+/// Opens segment `id` for reading. Returns `None` if its header is invalid, or if a trim has just deleted it.
+fn open_cursor(disk: &dyn Disk, id: u64) -> io::Result<Option<SalvageCursor>> {
+    match SegmentFile::open(disk, id) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        file => Ok(file?.map(|file| SalvageCursor::new(file.header, Some(file.handle)))),
     }
-    Ok(found)
 }

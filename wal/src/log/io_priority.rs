@@ -13,7 +13,10 @@ use std::sync::{
 /// A shared flag that sets whether a file write is throttled (low priority, the default) or runs at full speed (high
 /// priority). The log can raise the priority while another thread is preallocating a segment.
 #[derive(Clone, Debug, Default)]
-pub struct IoPriority(Arc<AtomicBool>);
+pub struct IoPriority {
+    is_high: Arc<AtomicBool>,
+    skips_zero_fill: bool,
+}
 
 impl IoPriority {
     /// Returns a high priority, for a file that a caller is waiting for.
@@ -24,13 +27,24 @@ impl IoPriority {
         priority
     }
 
+    /// Returns a high priority for a file that is about to be filled with large blocks. The file is only allocated.
+    pub(crate) fn bulk() -> Self {
+        Self { skips_zero_fill: true, ..Self::high() }
+    }
+
+    /// Returns whether a new file should only be allocated, if the file system supports that.
+    #[must_use]
+    pub fn skips_zero_fill(&self) -> bool {
+        self.skips_zero_fill
+    }
+
     pub(crate) fn set_high(&self, is_high: bool) {
-        self.0.store(is_high, Ordering::Relaxed);
+        self.is_high.store(is_high, Ordering::Relaxed);
     }
 
     /// Returns whether the priority is high, because a caller may soon be waiting for the file.
     #[must_use]
     pub fn is_high(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        self.is_high.load(Ordering::Relaxed)
     }
 }

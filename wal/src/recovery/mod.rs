@@ -18,6 +18,7 @@
 //! finds the torn tail again.
 
 pub(crate) mod detect_lost_segments;
+pub(crate) mod log_end;
 pub(crate) mod replay;
 pub(crate) mod restore_lost_segments;
 pub(crate) mod segment_scan;
@@ -32,6 +33,7 @@ use segment_scan::{SegmentOwner, SegmentScanner, segments_of};
 use crate::{
     BrokerIdentity, CorruptionDetails, Disk, EntryId, Index, Log, LogSettings, RecoveredVote, SegmentTable,
     SyncError, Vote,
+    disk::SECTOR_BYTES_MAX,
     error::{OpenError, io_error},
     format::{
         segment,
@@ -135,10 +137,14 @@ pub(crate) fn recover(
     let in_use = if end_check == LogEndCheck::Required { check_end(&*disk, &names, incarnation)? } else { 0 };
     let owner = SegmentOwner { cluster: identity.cluster, incarnation };
     let from_table = table.and_then(|table| table.open(owner, trimmed_to, &*disk, &names).ok());
-    // If the table does not match, or a later segment has a fault, only a full scan can identify the problem.
     let mut read = |scanner| read_all(scanner, &*disk, &names, &mut on_progress);
     let (mut scanner, plan) = match from_table.map(&mut read) {
         Some(Ok(read)) => read,
+        Some(Err(OpenError::Corrupt(corruption))) if corruption.offset > u64::from(SECTOR_BYTES_MAX) => {
+            return Err(corruption.into());
+        }
+        // If the table does not match, or a fault may be in the first block of a segment and thus in its link to the
+        // earlier ones, only a full scan can identify the problem.
         Some(Err(_)) | None => read(SegmentScanner::new(owner, trimmed_to))?,
     };
     scanner.check_not_zeroed(in_use)?;

@@ -6,7 +6,7 @@ use crate::{
     BrokerIdentity, Checkpoint, Disk, Entry, EntryId, IoPriority, Log, LogSettings, ReadError, SegmentTable,
     SyncError, Term, Vote,
     error::{OpenError, io_error},
-    integrity::repair::first_block,
+    log_start,
     recovery::{LogEndCheck, recover, segment_scan::segments_of},
 };
 
@@ -32,12 +32,21 @@ impl LogRestorer {
         identity: &BrokerIdentity,
         settings: LogSettings,
     ) -> Result<Self, OpenError> {
-        let names = disk.list().map_err(|source| io_error("list", "the data directory", source))?;
-        let start = EntryId::start(&identity.cluster);
-        let trimmed_to = match segments_of(&names).next() {
-            Some((name, id)) if id > 1 => first_block(&*disk, name, id)?.map_or(start, |(_, before)| before),
-            _ => start,
-        };
+        Self::open_after(EntryId::start(&identity.cluster), disk, identity, settings)
+    }
+
+    /// Like [`Self::open`], but a log without entries starts after the entry `start`.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::open`].
+    pub fn open_after(
+        start: EntryId,
+        disk: Arc<dyn Disk>,
+        identity: &BrokerIdentity,
+        settings: LogSettings,
+    ) -> Result<Self, OpenError> {
+        let trimmed_to =
+            log_start(&*disk).map_err(|source| io_error("read", "the log", source))?.unwrap_or(start);
         let opened = recover(LogEndCheck::Skipped, None, trimmed_to, disk, identity, settings, |_, _| {})?;
         Ok(Self { log: opened.log })
     }

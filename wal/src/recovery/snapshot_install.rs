@@ -1,9 +1,12 @@
 //! Snapshot installation: atomically replaces this broker's checkpoints and log with those received from another
 //! broker.
 //!
-//! The broker stages the received files in its data directory, with the prefix `incoming-`, while its own log stays in
-//! use. Once all of them are synced, [`commit`] writes the marker file `install`. This is the commit point: the old log
-//! is obsolete from then on, and the next start completes the installation ([`finish`]):
+//! The broker first deletes its own log, so that it needs no space for two ([`discard_log`]). The marker file
+//! `discarded` records where that log ended. While the marker exists, the broker must not vote or acknowledge entries.
+//!
+//! The broker stages the received files in its data directory, with the prefix `incoming-`. Once all of them are
+//! synced, [`commit`] writes the marker file `install`. This is the commit point, after which [`finish`] completes the
+//! installation and deletes both markers:
 //!
 //! ```text
 //!                                  install = "remove"      install = "rename"
@@ -14,16 +17,26 @@
 //! Each step is idempotent, so it can be repeated after a crash. The initial checkpoint, the identity and the vote are
 //! kept, because they belong to the broker and not to its log. In the vote file, only the newest segment id is cleared.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use crate::{
-    Disk, SyncError,
+    Disk, FileSection, IoPriority, LogEnd, SyncError,
     disk::virtual_subdirectory::VirtualSubdirectory,
-    format::{checkpoint, segment::parse_file_name, vote_file},
+    format::{
+        checkpoint,
+        entry::u64_at,
+        sections_file::{MultiSectionFile, MultiSectionFileError},
+        segment::parse_file_name,
+        vote_file,
+    },
+    mark_end_lost,
 };
 
 const PREFIX: &str = "incoming-";
 const MARKER: &str = "install";
+/// A sections file with one section: the index and the term of the discarded log's last entry, as `u64`.
+const DISCARDED: &str = "discarded";
+const DISCARDED_SECTION: u32 = 1;
 const REMOVE: &[u8] = b"remove";
 const RENAME: &[u8] = b"rename";
 
@@ -31,6 +44,55 @@ const RENAME: &[u8] = b"rename";
 #[must_use]
 pub fn incoming(disk: &Arc<dyn Disk>) -> Arc<dyn Disk> {
     Arc::new(VirtualSubdirectory::new(Arc::clone(disk), PREFIX))
+}
+
+/// Durably records that the log ended at `end`, and then deletes its segments. The vote stays, and so do the
+/// checkpoints, which list the members. The caller may only commit a snapshot that supersedes `end`.
+///
+/// # Errors
+/// Returns [`SyncError`] if the marker cannot be written, the directory cannot be listed or a file cannot be deleted.
+pub fn discard_log(disk: &dyn Disk, end: LogEnd) -> Result<(), SyncError> {
+    let content = [end.index, end.term].map(u64::to_le_bytes).concat();
+    let marker = MultiSectionFile { sections: vec![FileSection::new(DISCARDED_SECTION, content)] };
+    let saved = marker.save(disk, DISCARDED, &IoPriority::high());
+    saved.map_err(|error| SyncError::new("write", DISCARDED, io::Error::other(error)))?;
+    for name in list(disk)?.iter().rev().filter(|name| parse_file_name(name).is_some()) {
+        remove(disk, name)?;
+    }
+    if crate::injected_bugs::is_injected("discarded-log-forgotten") {
+        remove_log(disk)?;
+    }
+    Ok(())
+}
+
+/// Returns whether the broker has discarded its log, and must install a snapshot before it starts.
+///
+/// # Errors
+/// Returns [`SyncError`] if the directory cannot be listed.
+pub fn is_log_discarded(disk: &dyn Disk) -> Result<bool, SyncError> {
+    Ok(list(disk)?.iter().any(|name| name == DISCARDED))
+}
+
+/// Returns where the discarded log ended, or `None` if the log is not discarded. If the marker is corrupt, this
+/// function [marks the end as lost](mark_end_lost), after which any snapshot is sufficient.
+///
+/// # Errors
+/// Returns [`SyncError`] if the marker cannot be read, or the vote file cannot be written.
+pub fn discarded_log_end(disk: &dyn Disk) -> Result<Option<LogEnd>, SyncError> {
+    let content = match MultiSectionFile::load(disk, DISCARDED) {
+        Ok(None) => return Ok(None),
+        Ok(Some(marker)) => marker.section(DISCARDED_SECTION),
+        Err(MultiSectionFileError::Io { source, .. }) => {
+            return Err(SyncError::new("read", DISCARDED, source));
+        }
+        Err(_) => None,
+    };
+    match content.filter(|content| content.len() == 2 * size_of::<u64>()) {
+        Some(content) => {
+            Ok(Some(LogEnd { index: u64_at(&content, 0), term: u64_at(&content, 8), commit: 0 }))
+        }
+        None => mark_end_lost(disk).map(|()| Some(LogEnd::default())),
+    }
 }
 
 /// Deletes all staged snapshot files.
@@ -72,15 +134,7 @@ pub fn finish(disk: &Arc<dyn Disk>) -> Result<bool, SyncError> {
     let marker = disk.read(MARKER).map_err(|source| SyncError::new("read", MARKER, source))?;
     let Some(step) = marker else { return Ok(false) };
     if step[..] != *RENAME {
-        vote_file::clear_newest_segment(&**disk)
-            .map_err(|source| SyncError::new("write", vote_file::NAME, source))?;
-        for name in list(&**disk)?.iter().rev() {
-            let is_log =
-                parse_file_name(name).is_some() || checkpoint::file_index(name).is_some_and(|at| at > 0);
-            if is_log {
-                remove(&**disk, name)?;
-            }
-        }
+        remove_log(&**disk)?;
         write_marker(&**disk, RENAME)?;
     }
     let incoming = incoming(disk);
@@ -94,6 +148,19 @@ pub fn finish(disk: &Arc<dyn Disk>) -> Result<bool, SyncError> {
     }
     remove(&**disk, MARKER)?;
     Ok(true)
+}
+
+/// Deletes the broker's own log and checkpoints, and all records of where that log ended.
+fn remove_log(disk: &dyn Disk) -> Result<(), SyncError> {
+    vote_file::clear_newest_segment(disk)
+        .map_err(|source| SyncError::new("write", vote_file::NAME, source))?;
+    for name in list(disk)?.iter().rev() {
+        let is_checkpoint = checkpoint::file_index(name).is_some_and(|index| index > 0);
+        if is_checkpoint || parse_file_name(name).is_some() || name == DISCARDED {
+            remove(disk, name)?;
+        }
+    }
+    Ok(())
 }
 
 fn write_marker(disk: &dyn Disk, step: &[u8]) -> Result<(), SyncError> {

@@ -49,6 +49,7 @@ impl BrokerCore {
         is_durable
             && self.state.index() > newest
             && (self.state.index() - newest >= every
+                || self.is_checkpoint_awaited_by_peer(newest)
                 || newest < self.retention.wanted_checkpoint_index()
                 || self.needs_checkpoint_to_free_space())
     }

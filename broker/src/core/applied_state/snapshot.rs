@@ -11,18 +11,21 @@
 //! | contains the snapshot's last entry | It is kept, because it may have entries that no other broker has |
 //! | ends before that entry, or has a different one | It is replaced by the snapshot's log |
 //!
-//! If the local log is replaced, the snapshot includes everything that was committed in it. The new log is written next
-//! to the old one, and takes effect once it is complete and ends with the checkpoint's last entry
-//! ([`snapshot_install`]).
+//! A broker deletes its log before it receives the new one, but only for a snapshot that *supersedes* that log
+//! ([`LogEnd::is_superseded_by`]). It keeps its vote, and has no core until it has installed such a snapshot, also
+//! after a crash ([`snapshot_install`]). So it never votes or campaigns without an entry that it has acknowledged and
+//! that may be committed.
 
 use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use sequor_wal::{
-    BrokerIdentity, Checkpoint, Disk, Entry, EntryId, EntryLookupResult, Index, Log, LogSettings, OpenError,
-    SyncError, find_entry, open_trimmed, raise_term, snapshot_install,
+    BrokerIdentity, Checkpoint, Disk, EntryId, EntryLookupResult, Index, LogEnd, LogSettings, RepairPlan,
+    SegmentTable, SyncError, find_entry, mark_end_lost, raise_term, snapshot_install,
 };
 
+pub use super::snapshot_receiver::SnapshotReceiver;
+use super::snapshot_receiver::{disk_error, save_with_table};
 use crate::core::CoreStartupState;
 
 /// A checkpoint that is transferred from one broker to another.
@@ -41,30 +44,17 @@ pub struct Snapshot {
 pub enum SnapshotInstallStep {
     /// The broker has a checkpoint and a matching log, and can start.
     Done,
-    /// The local log lacks older entries that the checkpoint needs. Fetch the entries after `prev_entry`, then install
-    /// the snapshot again.
+    /// The local log lacks older entries that the checkpoint needs. Fetch them, then install the snapshot again.
     Backfill {
-        /// The entry that precedes the first missing one.
-        prev_entry: EntryId,
+        /// The missing segment that receives the entries.
+        file: String,
     },
     /// The local log ends before the snapshot's last entry, and is being replaced: see [`SnapshotReceiver::append`].
     Receive(SnapshotReceiver),
+    /// The disk has no space for the snapshot. The received part is deleted.
+    DiskFull,
     /// The snapshot cannot be installed, for the given reason.
     Unusable(String),
-}
-
-/// Receives the entries of a new log, which replaces the old one once it is complete.
-#[derive(Debug)]
-pub struct SnapshotReceiver {
-    disk: Arc<dyn Disk>,
-    identity: BrokerIdentity,
-    settings: LogSettings,
-    /// The new log. `None` until the first entries arrive.
-    log: Option<Box<Log>>,
-    /// The last entry received so far.
-    pub last_received: EntryId,
-    /// The last entry to receive, which is the last one that the checkpoint includes.
-    pub last_expected: EntryId,
 }
 
 impl Snapshot {
@@ -134,113 +124,111 @@ impl Snapshot {
         identity: &BrokerIdentity,
         settings: LogSettings,
     ) -> Result<SnapshotInstallStep, SyncError> {
-        let start = Checkpoint::decode(self.index, &self.content).map_err(|error| error.to_string());
-        let start = start
-            .and_then(|state| CoreStartupState::from_checkpoint(&state).map_err(|error| error.to_string()));
-        let start = match start {
-            Ok(start) if start.log_requirements().first_needed_index() == self.prev_entry.index + 1 => start,
-            Ok(_) => {
-                return Ok(SnapshotInstallStep::Unusable(
-                    "the snapshot's log does not start where its checkpoint requires".into(),
-                ));
-            }
+        let until = match self.decode() {
+            Ok(start) => start.position(),
             Err(reason) => return Ok(SnapshotInstallStep::Unusable(reason)),
         };
-        let until = start.position();
-        let failed = |source| SyncError { operation: "read", file: "the log".into(), source };
-        let seek_entry = |index| find_entry(&**disk, index).map_err(failed);
-        match seek_entry(until.index)? {
-            EntryLookupResult::Found(held) if held != until => {}
-            // The cluster's initial state (index 0) needs no log entries.
-            EntryLookupResult::AfterLog if until.index > 0 => {}
-            EntryLookupResult::BeforeLog => {
-                return Ok(SnapshotInstallStep::Backfill { prev_entry: self.prev_entry });
-            }
-            EntryLookupResult::Found(_) | EntryLookupResult::Corrupt | EntryLookupResult::AfterLog => {
-                if seek_entry(self.prev_entry.index)? == EntryLookupResult::BeforeLog {
-                    return Ok(SnapshotInstallStep::Backfill { prev_entry: self.prev_entry });
-                }
-                Checkpoint::write_raw(&**disk, self.index, &self.content)?;
+        let seek_entry = |index| find_entry(&**disk, index).map_err(|error| disk_error("read", error));
+        let keeps_log = !snapshot_install::is_log_discarded(&**disk)?
+            && match seek_entry(until.index)? {
+                EntryLookupResult::Found(held) => held == until,
+                // The cluster's initial state (index 0) needs no log entries.
+                EntryLookupResult::AfterLog => until.index == 0,
+                EntryLookupResult::BeforeLog | EntryLookupResult::Corrupt => true,
+            };
+        if keeps_log {
+            if seek_entry(self.prev_entry.index)? != EntryLookupResult::BeforeLog {
+                self.adopt_checkpoint(&**disk, identity)?;
                 return Ok(SnapshotInstallStep::Done);
             }
+            if let Some(file) =
+                RepairPlan::segment_before(&**disk).map_err(|error| disk_error("list", error))?
+            {
+                return Ok(SnapshotInstallStep::Backfill { file });
+            }
         }
-        // The cluster may have advanced to later terms while this broker was down.
-        let incarnation =
-            identity.incarnation.expect("the incarnation is generated before the log is first opened");
-        raise_term(&**disk, incarnation, until.term)?;
-        snapshot_install::discard(disk)?;
-        Checkpoint::write_raw(&*snapshot_install::incoming(disk), self.index, &self.content)?;
-        let (disk, identity, reached) = (Arc::clone(disk), identity.clone(), self.prev_entry);
-        let receiver = SnapshotReceiver {
-            disk,
-            identity,
-            settings,
-            log: None,
-            last_received: reached,
-            last_expected: until,
-        };
-        // The checkpoint needs no entries, so the new log is empty and starts after it.
-        if reached == until {
-            receiver.append(Vec::new())
-        } else {
-            Ok(SnapshotInstallStep::Receive(receiver))
-        }
+        self.replace_log(disk, identity, settings)
     }
-}
 
-impl SnapshotReceiver {
-    /// Appends the next entries to the new log. Blocks on disk I/O.
+    /// Deletes the local log, and starts to receive this snapshot's log. Blocks on disk I/O.
     ///
     /// # Errors
     ///
-    /// Returns a [`SyncError`] if a disk operation fails. Invalid entries and a full disk are reported as
-    /// [`SnapshotInstallStep::Unusable`].
-    pub fn append(mut self, entries: Vec<Entry>) -> Result<SnapshotInstallStep, SyncError> {
-        let unusable = |reason: String| Ok(SnapshotInstallStep::Unusable(reason));
-        let mut log = match self.log.take() {
-            Some(log) => log,
-            None => {
-                let (incoming, settings) = (snapshot_install::incoming(&self.disk), self.settings.clone());
-                match open_trimmed(self.last_received, incoming, &self.identity, settings, |_, _| {}) {
-                    Ok(opened) => opened.log.into(),
-                    Err(OpenError::Sync(error)) => return Err(error),
-                    Err(error) => return unusable(error.to_string()),
-                }
-            }
+    /// Returns a [`SyncError`] if a disk operation fails. A snapshot that is invalid, or does not supersede the local
+    /// log, changes nothing and is reported as [`SnapshotInstallStep::Unusable`].
+    pub fn replace_log(
+        &self,
+        disk: &Arc<dyn Disk>,
+        identity: &BrokerIdentity,
+        settings: LogSettings,
+    ) -> Result<SnapshotInstallStep, SyncError> {
+        let until = match self.decode() {
+            Ok(start) => start.position(),
+            Err(reason) => return Ok(SnapshotInstallStep::Unusable(reason)),
         };
-        for entry in &entries {
-            let last = self.last_received;
-            if entry.index != last.index + 1
-                || entry.term < last.term
-                || last.index >= self.last_expected.index
-            {
-                return unusable(format!("entry {} does not follow entry {}", entry.index, last.index));
+        let end = acknowledged_end(&**disk, identity)?;
+        match end {
+            Some(end) if end.is_superseded_by(until.index, until.term) => {}
+            Some(LogEnd { index, .. }) => {
+                let reason =
+                    format!("its checkpoint ends before entry {index}, which this broker has stored");
+                return Ok(SnapshotInstallStep::Unusable(reason));
             }
-            self.last_received = last.advance(entry);
+            // The broker will ask all members what it may have acknowledged (`lost_vote_recovery.rs`).
+            None => mark_end_lost(&**disk)?,
         }
-        if log.append(entries).is_err() {
-            return unusable("the new log cannot be read".into());
-        }
-        // The checkpoint names the last entry, so all entries up to it are committed. Record that in the log and, at
-        // the end, add a sync marker. Otherwise corruption there could be mistaken for a torn write.
-        log.set_commit(self.last_received.index);
-        let is_complete = self.last_received.index == self.last_expected.index;
-        if is_complete {
-            log.request_sync_marker();
-        }
-        if !log.flush()? {
-            return unusable("the disk has no space for a second log".into());
-        }
-        if !is_complete {
-            return Ok(SnapshotInstallStep::Receive(Self { log: Some(log), ..self }));
-        }
-        if self.last_received != self.last_expected {
-            return unusable(format!(
-                "the log and the checkpoint differ at entry {}",
-                self.last_expected.index
-            ));
-        }
-        snapshot_install::commit(&*self.disk)?;
-        Ok(SnapshotInstallStep::Done)
+        snapshot_install::discard(disk)?;
+        snapshot_install::discard_log(&**disk, end.unwrap_or_default())?;
+        // The cluster may have advanced to later terms while this broker was down.
+        raise_term(&**disk, incarnation(identity), until.term)?;
+        SnapshotReceiver::start(self, until, disk, identity, settings)
     }
+
+    /// Decodes the snapshot's state.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the checkpoint is invalid, or needs another part of the log than the snapshot has.
+    pub fn decode(&self) -> Result<CoreStartupState, String> {
+        let checkpoint = Checkpoint::decode(self.index, &self.content).map_err(|error| error.to_string())?;
+        let start = CoreStartupState::from_checkpoint(&checkpoint).map_err(|error| error.to_string())?;
+        match start.log_requirements().first_needed_index() == self.prev_entry.index + 1 {
+            true => Ok(start),
+            false => Err("the snapshot's log does not start where its checkpoint requires".into()),
+        }
+    }
+
+    /// Makes this snapshot's checkpoint the only one of a broker that keeps its own log. The other checkpoints may need
+    /// entries that the log lacks.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`SyncError`] if the checkpoint is invalid, or a file cannot be written or deleted.
+    pub fn adopt_checkpoint(&self, disk: &dyn Disk, identity: &BrokerIdentity) -> Result<(), SyncError> {
+        let failed = |error| disk_error("replace the checkpoints of", error);
+        let checkpoint = Checkpoint::decode(self.index, &self.content).map_err(failed)?;
+        let own =
+            SegmentTable::read(&checkpoint).filter(|table| table.incarnation() == incarnation(identity));
+        let table = own.unwrap_or_else(|| SegmentTable::empty(incarnation(identity), self.prev_entry));
+        save_with_table(checkpoint, &table, disk).map_err(failed)?;
+        let mut others = Checkpoint::list(disk).map_err(failed)?;
+        others.retain(|index| ![0, self.index].contains(index));
+        others.into_iter().try_for_each(|index| Checkpoint::remove(disk, index)).map_err(failed)
+    }
+}
+
+/// Returns the end of the broker's log, or of the log that it has discarded. Returns `None` if that end is lost.
+///
+/// # Errors
+///
+/// Returns a [`SyncError`] if a disk operation fails.
+pub fn acknowledged_end(disk: &dyn Disk, identity: &BrokerIdentity) -> Result<Option<LogEnd>, SyncError> {
+    match snapshot_install::discarded_log_end(disk)? {
+        Some(end) => Ok(Some(end)),
+        None => LogEnd::read(disk, incarnation(identity)).map_err(|error| disk_error("read", error)),
+    }
+}
+
+fn incarnation(identity: &BrokerIdentity) -> [u8; 16] {
+    identity.incarnation.expect("the incarnation is generated before the log is first opened")
 }

@@ -59,6 +59,12 @@ impl BrokerCore {
         }
         let after = state.members().with_change(request).ok().flatten()?;
         if matches!(request.change, MemberChange::Promote) {
+            if let Some(progress) = self.snapshot_progress(now, request.member) {
+                return reject(
+                    request.member,
+                    MembershipError::ReceivingSnapshot { percent: progress.percent },
+                );
+            }
             match self.replica.replication_lag(now, request.member) {
                 None => return reject(request.member, MembershipError::Unreachable),
                 Some(lag) if lag > PROMOTION_LAG_MAX => {
@@ -108,9 +114,10 @@ impl BrokerCore {
     pub(in crate::core) fn add_replication_status(&self, now: MonotonicTime, list: &mut ListMembersResponse) {
         list.leader = self.leader();
         if self.is_leader() {
-            list.members
-                .iter_mut()
-                .for_each(|member| member.lag = self.replica.replication_lag(now, member.id));
+            for member in &mut list.members {
+                member.lag = self.replica.replication_lag(now, member.id);
+                member.snapshot = self.snapshot_progress(now, member.id);
+            }
         }
     }
 

@@ -4,7 +4,8 @@
 //! 1. The leader sends the follower the first index of its log.
 //! 2. The follower halts its core ([`HaltReason::NeedsSnapshot`]), so it neither votes nor acknowledges, and its log
 //!    does not change.
-//! 3. It fetches a checkpoint and the matching log from the leader (`io/storage/repair.rs`).
+//! 3. It fetches a checkpoint, deletes its log, and fetches the new one (`io/storage/snapshot_fetch.rs`). The leader
+//!    holds the entries that the follower still needs (`core/applied_state/outgoing_snapshots.rs`).
 //! 4. It installs both (`core/applied_state/snapshot.rs`) and restarts its core.
 //! 5. Raft replicates the remaining entries.
 //!
@@ -13,6 +14,7 @@
 
 use raft::eraftpb::{Message, MessageType};
 use sequor_protocol::BrokerId;
+use sequor_wal::Index;
 
 use super::Replica;
 use crate::core::{HaltReason, time::MonotonicTime};
@@ -21,6 +23,11 @@ use crate::core::{HaltReason, time::MonotonicTime};
 const SNAPSHOT_NOTICE_INTERVAL_US: u64 = 200_000;
 
 impl Replica {
+    /// Returns the last index that a peer has acknowledged to this leader in its term.
+    pub(in crate::core) fn match_index(&self, peer: BrokerId) -> Index {
+        self.node.match_index(peer.0)
+    }
+
     /// Notifies the followers whose next entry is no longer in the leader's log. The notice is a `MsgSnapshot`, which
     /// Raft does not otherwise send here.
     pub(super) fn send_snapshot_notices(&mut self, now: MonotonicTime) {

@@ -10,7 +10,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll},
 };
@@ -28,6 +28,7 @@ pub(in crate::io) struct CountedSocket {
     inner: Arc<dyn AsyncUdpSocket>,
     sent: TrafficCounters,
     received: TrafficCounters,
+    is_receiving: AtomicBool,
 }
 
 /// The traffic in one direction.
@@ -49,7 +50,17 @@ impl TrafficCounters {
 
 impl CountedSocket {
     pub(in crate::io) fn new(inner: Arc<dyn AsyncUdpSocket>) -> Self {
-        Self { inner, sent: TrafficCounters::default(), received: TrafficCounters::default() }
+        Self {
+            inner,
+            sent: TrafficCounters::default(),
+            received: TrafficCounters::default(),
+            is_receiving: true.into(),
+        }
+    }
+
+    /// Leaves all further datagrams to the other users of the inner socket.
+    pub(in crate::io) fn stop_receiving(&self) {
+        self.is_receiving.store(false, Ordering::Relaxed);
     }
 
     /// Returns the total traffic so far.
@@ -90,6 +101,9 @@ impl AsyncUdpSocket for CountedSocket {
         buffers: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
+        if !self.is_receiving.load(Ordering::Relaxed) {
+            return Poll::Pending;
+        }
         let received = self.inner.poll_recv(context, buffers, metas);
         if let Poll::Ready(Ok(count)) = received {
             let metas = &metas[..count];

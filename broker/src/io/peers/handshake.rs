@@ -8,6 +8,7 @@
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, WriteError};
 use sequor_protocol::{BrokerId, Incarnation};
 use sequor_transport::close_codes::CloseCode;
+use sequor_wal::LogEnd;
 use thiserror::Error;
 use tokio::time::timeout;
 
@@ -16,7 +17,9 @@ use super::{
     stream_framing::{MessageReader, PeerStreamError, framed},
 };
 use crate::{
-    core::{PEER_HELLO_BYTES_MAX, PEER_VERSIONS, PeerDecodeError, PeerHello, RaftStateReport},
+    core::{
+        PEER_HELLO_BYTES_MAX, PEER_VERSIONS, PeerDecodeError, PeerHello, RaftStateReport, SnapshotReport,
+    },
     io::limits::HANDSHAKE_TIMEOUT,
 };
 
@@ -110,6 +113,12 @@ pub(in crate::io) trait LocalPeer {
     fn raft_state_report(&self) -> Option<RaftStateReport> {
         None
     }
+
+    /// Holds the log for a peer that requests a checkpoint. A broker without a core deletes no segments.
+    fn handle_snapshot_request(&self, _peer: BrokerId, _log_end: Option<LogEnd>) {}
+
+    /// Records the progress of a peer that is fetching a snapshot.
+    fn handle_snapshot_report(&self, _peer: BrokerId, _report: SnapshotReport) {}
 }
 
 /// Performs the handshake on an outgoing connection. Returns the peer's boot ID.

@@ -64,7 +64,7 @@ pub(in crate::io) async fn serve(
     tracing::info!(%peer, address = %connection.remote_address(), "peer connected");
     broker.rejections().clear_peer(peer);
     peers.record_inbound(peer, boot_id, &connection);
-    broker.spawn(repair_requests::serve(broker.clone(), broker.disk(), connection.clone()));
+    broker.spawn(repair_requests::serve(broker.clone(), broker.disk(), peer, connection.clone()));
     while let Ok(recv) = connection.accept_uni().await {
         let (task_broker, connection) = (Rc::clone(broker), connection.clone());
         broker.spawn(async move {

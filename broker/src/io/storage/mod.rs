@@ -7,3 +7,6 @@ pub(super) mod log_capacity_message;
 pub(super) mod repair;
 pub(super) mod repair_mode;
 pub(super) mod repair_requests;
+mod segment_repair;
+mod snapshot_fetch;
+mod tail_recovery;

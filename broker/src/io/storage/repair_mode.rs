@@ -4,30 +4,41 @@
 //! A repairing broker connects to the members that it knows, and to any peer that connects to it. So it finds its peers
 //! even if it cannot read a checkpoint that lists them.
 
-use std::{cell::RefCell, collections::BTreeMap, io, rc::Rc, sync::Arc, time::Instant};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    io,
+    rc::Rc,
+    sync::Arc,
+    time::Instant,
+};
 
 use quinn::Connection;
-use sequor_protocol::{BrokerId, ClusterId, Incarnation, Timeline};
+use sequor_protocol::{BrokerId, ClusterId, Incarnation, SnapshotProgress, Timeline};
 use sequor_state::{cluster::initial_state::Member, entry_effects::FEATURE_LEVEL};
 use sequor_transport::{close_codes::CloseCode, relay::TunnelLayer};
 use sequor_wal::{BrokerIdentity, Disk};
 use tokio::{
+    sync::{Mutex, Notify},
     task::spawn_local,
     time::{sleep, timeout},
 };
 
-use super::repair_requests;
+use super::{repair::LOG_TARGET, repair_requests};
 use crate::{
-    core::{PEER_VERSIONS, PeerHello, RaftStateReport},
+    core::{PEER_VERSIONS, PeerHello, RaftStateReport, SnapshotReport},
     io::{
         ServeError,
         error_chain::with_causes,
         host_environment::HostEnvironment,
-        limits::{REPAIR_BACKOFF, REPAIR_LOG_INTERVAL, REPAIR_RESPONSE_TIMEOUT},
+        limits::{
+            REPAIR_BACKOFF, REPAIR_LOG_INTERVAL, REPAIR_RESPONSE_TIMEOUT, SNAPSHOT_LOG_INTERVAL,
+            SNAPSHOT_REPORT_INTERVAL,
+        },
         monitor::MonitorHandle,
         peers::{
             handshake::{self, LocalPeer},
-            outbound_connection::PeerLink,
+            outbound_connection::{PeerLink, is_closed_as_removed},
             peer_incarnations::{IncarnationPinError, IncarnationPins},
         },
         shared_broker_state::BrokerEndpoint,
@@ -46,12 +57,18 @@ pub(in crate::io) struct RecoveringBroker {
     /// broker's own log is intact.
     raft_state: RefCell<Option<RaftStateReport>>,
     peer_connections: RefCell<BTreeMap<BrokerId, Rc<RepairConnection>>>,
+    /// The report that all peers get periodically while this broker is fetching a snapshot.
+    pub(super) snapshot_report: Cell<Option<SnapshotReport>>,
+    /// Notified when a peer reports that this broker was removed from the cluster.
+    pub(super) removed: Notify,
 }
 
 /// The link to one peer, and its open connection, if any.
 struct RepairConnection {
     link: PeerLink,
-    connection: RefCell<Option<Connection>>,
+    connection: Mutex<Option<Connection>>,
+    /// Whether a snapshot report to this peer is in flight.
+    is_reporting: Cell<bool>,
 }
 
 impl LocalPeer for RecoveringBroker {
@@ -94,7 +111,17 @@ impl RecoveringBroker {
             last: (0, 0, 0),
         };
         let (pins, raft_state, peer_connections) = (pins.into(), RefCell::default(), RefCell::default());
-        let recovering = Rc::new(Self { disk, hello, network, pins, raft_state, peer_connections });
+        let recovering = Rc::new(Self {
+            disk,
+            hello,
+            network,
+            pins,
+            raft_state,
+            peer_connections,
+            snapshot_report: Cell::new(None),
+            removed: Notify::new(),
+        });
+        spawn_local(send_snapshot_reports(Rc::clone(&recovering)));
         spawn_local(listen(Rc::clone(&recovering)));
         Ok(recovering)
     }
@@ -130,20 +157,32 @@ impl RecoveringBroker {
     ) -> Result<T, String> {
         let connection_state =
             self.peer_connections.borrow().get(&peer).cloned().ok_or("its address is unknown")?;
-        let open = connection_state.connection.take();
-        let connection = match open {
-            Some(connection) => connection,
-            None => {
-                let dialled = connection_state.link.dial(&self.network, &self.network.credentials()).await;
-                let connection = dialled.map_err(|error| with_causes(&error))?;
-                let handshake = handshake::initiate(self, peer, &connection).await;
-                handshake.map_err(|error| with_causes(&error))?;
-                connection
-            }
-        };
-        let response = send_request(&connection).await.map_err(|error| error.to_string())?;
-        connection_state.connection.replace(Some(connection));
-        Ok(response)
+        let connection = self.connect(peer, &connection_state).await?;
+        send_request(&connection).await.map_err(|error| {
+            self.check_removal(&connection);
+            CloseCode::Done.close(&connection, "a repair request has failed");
+            error.to_string()
+        })
+    }
+
+    /// Returns the open connection to a peer, or a new one. All requests share it, because a peer accepts only one.
+    async fn connect(&self, peer: BrokerId, state: &RepairConnection) -> Result<Connection, String> {
+        let mut current = state.connection.lock().await;
+        if let Some(open) = current.as_ref().filter(|connection| connection.close_reason().is_none()) {
+            return Ok(open.clone());
+        }
+        let dialled = state.link.dial(&self.network, &self.network.credentials()).await;
+        let connection = dialled.map_err(|error| with_causes(&error))?;
+        let handshake = handshake::initiate(self, peer, &connection).await;
+        self.check_removal(&connection);
+        handshake.map_err(|error| with_causes(&error))?;
+        Ok(current.insert(connection).clone())
+    }
+
+    fn check_removal(&self, connection: &Connection) {
+        if is_closed_as_removed(connection) {
+            self.removed.notify_one();
+        }
     }
 
     fn record_inbound(&self, peer: BrokerId, boot_id: u64, connection: &Connection) {
@@ -156,7 +195,7 @@ impl RecoveringBroker {
             .record_inbound(boot_id, from, connection.rtt());
     }
 
-    /// Closes all connections, so that the socket is released.
+    /// Closes all connections.
     pub(in crate::io) async fn close(&self) {
         self.network.close(CloseCode::Done, b"this broker is restarting").await;
     }
@@ -164,7 +203,31 @@ impl RecoveringBroker {
 
 impl RepairConnection {
     fn new(peer: BrokerId, address: &str) -> Rc<Self> {
-        Rc::new(Self { link: PeerLink::new(peer, address), connection: RefCell::default() })
+        Rc::new(Self {
+            link: PeerLink::new(peer, address),
+            connection: Mutex::default(),
+            is_reporting: Cell::new(false),
+        })
+    }
+}
+
+/// Sends the current snapshot report to all peers, periodically. An unreachable peer does not delay the others.
+async fn send_snapshot_reports(recovering: Rc<RecoveringBroker>) {
+    loop {
+        sleep(SNAPSHOT_REPORT_INTERVAL).await;
+        let Some(report) = recovering.snapshot_report.get() else { continue };
+        let peers = recovering.peer_connections.borrow().clone();
+        for (peer, state) in peers.into_iter().filter(|(_, state)| !state.is_reporting.replace(true)) {
+            let recovering = Rc::clone(&recovering);
+            spawn_local(async move {
+                let send = async |connection: &Connection| {
+                    repair_requests::report_progress(connection, report).await
+                };
+                // The next report replaces a lost one.
+                let _lost = recovering.request(peer, async |connection| Ok(send(connection).await)).await;
+                state.is_reporting.set(false);
+            });
+        }
     }
 }
 
@@ -190,7 +253,7 @@ async fn listen(recovering: Rc<RecoveringBroker>) {
                         Ok(boot_id) => {
                             recovering.record_inbound(peer, boot_id, &connection);
                             let disk = Arc::clone(&recovering.disk);
-                            repair_requests::serve(recovering, disk, connection).await;
+                            repair_requests::serve(recovering, disk, peer, connection).await;
                         }
                         Err(error) => error.close_code().close(&connection, &with_causes(&error)),
                     }
@@ -212,6 +275,7 @@ pub(in crate::io) struct RepairRetries<'a> {
     /// A description of the repair, such as "repairing its log".
     activity: String,
     last_logged: Option<(Instant, Vec<BrokerId>)>,
+    progress_logged_at: Option<Instant>,
 }
 
 impl<'a> RepairRetries<'a> {
@@ -223,7 +287,18 @@ impl<'a> RepairRetries<'a> {
         let activity = activity.into();
         monitor.set_activity(&activity);
         host.report_repair(&activity);
-        Self { monitor, host, activity, last_logged: None }
+        Self { monitor, host, activity, last_logged: None, progress_logged_at: None }
+    }
+
+    /// Reports the progress of a snapshot transfer from the broker `source`.
+    pub(in crate::io) fn report_progress(&mut self, source: BrokerId, progress: SnapshotProgress) {
+        let text = format!("receiving a snapshot from broker {source}: {progress}");
+        self.monitor.set_activity(&text);
+        if self.progress_logged_at.is_none_or(|at| at.elapsed() >= SNAPSHOT_LOG_INTERVAL) {
+            self.progress_logged_at = Some(Instant::now());
+            tracing::info!(target: LOG_TARGET, "{text}");
+            self.host.report_repair(&text);
+        }
     }
 
     /// Reports the peers that did not respond, each with the reason, and sleeps before the next attempt.

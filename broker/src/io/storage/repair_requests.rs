@@ -10,22 +10,25 @@
 //!  entries       | term u64 | kind u8 | data … |  for each entry, in order
 //!  checkpoint    | header (postcard) |, then the file in chunks
 //!  term          | term and membership (postcard) |
+//!  progress      none: the request reports the progress of a snapshot transfer
 //! ```
 //!
 //! Entries and checkpoints are served from files, by running and by repairing brokers alike. So brokers whose logs are
 //! corrupt in different places can repair each other. A term request is answered only by a running broker, or by a
-//! broker that has lost only its vote.
+//! broker that has lost only its vote. The server keeps its reader between consecutive requests for entries, so a long
+//! transfer reads the log once.
 
 use std::{io, rc::Rc, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream};
-use sequor_wal::{Disk, Entry, EntryId, EntryKind, Index, MissingEntryRange, Term, read_gap_entries};
+use sequor_protocol::BrokerId;
+use sequor_wal::{Disk, Entry, EntryId, EntryKind, Index, LogEnd, MissingEntryRange, SequentialReader, Term};
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::{
-    core::{PEER_MESSAGE_BYTES_MAX, RaftStateReport, applied_state::snapshot::Snapshot},
+    core::{PEER_MESSAGE_BYTES_MAX, RaftStateReport, SnapshotReport, applied_state::snapshot::Snapshot},
     io::{
         error_chain::with_causes,
         limits::{REPAIR_RESPONSE_BYTES, REPAIR_RESPONSE_TIMEOUT, REPAIR_STATE_BYTES_MAX},
@@ -39,14 +42,15 @@ use crate::{
 /// Maximum size of a request, in bytes.
 const REQUEST_BYTES_MAX: usize = 256;
 const ENTRY_HEADER_BYTES: usize = 9;
-/// Size of one chunk of a checkpoint, in bytes.
+/// Size of one chunk of a checkpoint or of the log, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 enum RepairRequest {
     Entries { after: (Index, Term, u32), until: Index },
-    Checkpoint,
+    Checkpoint { log_end: Option<(Index, Term)>, missing: Option<Index> },
     RecoveryState,
+    Progress(SnapshotReport),
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -76,7 +80,9 @@ pub(in crate::io) async fn fetch_entries(
 ) -> io::Result<Vec<Entry>> {
     let request =
         RepairRequest::Entries { after: position_to_tuple(gap.prev_entry), until: gap.last_entry.index };
-    let frames = send_request(connection, request, REPAIR_RESPONSE_BYTES + PEER_MESSAGE_BYTES_MAX).await?;
+    let frames =
+        send_request(connection, request, REPAIR_RESPONSE_BYTES + CHUNK_BYTES + PEER_MESSAGE_BYTES_MAX)
+            .await?;
     let entry = |(index, mut frame): (Index, Bytes)| {
         if frame.len() < ENTRY_HEADER_BYTES {
             return Err(io::ErrorKind::InvalidData.into());
@@ -89,10 +95,15 @@ pub(in crate::io) async fn fetch_entries(
     (gap.prev_entry.index + 1..).zip(frames).map(entry).collect()
 }
 
-/// Fetches the peer's newest checkpoint, if it has a readable one.
-pub(in crate::io) async fn fetch_checkpoint(connection: &Connection) -> io::Result<Option<Snapshot>> {
-    let mut frames =
-        send_request(connection, RepairRequest::Checkpoint, REPAIR_STATE_BYTES_MAX).await?.into_iter();
+/// Fetches the peer's newest checkpoint, if it has a readable one. The peer writes a new one for the next request if
+/// necessary to supersede `log_end`. `missing` is an entry that no peer has supplied: see [`Snapshot::newest_without`].
+pub(in crate::io) async fn fetch_checkpoint(
+    connection: &Connection,
+    log_end: Option<LogEnd>,
+    missing: Option<Index>,
+) -> io::Result<Option<Snapshot>> {
+    let request = RepairRequest::Checkpoint { log_end: log_end.map(|end| (end.index, end.term)), missing };
+    let mut frames = send_request(connection, request, REPAIR_STATE_BYTES_MAX).await?.into_iter();
     let Some(head) = frames.next() else { return Ok(None) };
     let CheckpointHeader { index, before } = postcard::from_bytes(&head).map_err(invalid)?;
     let content: Vec<Bytes> = frames.collect();
@@ -103,6 +114,14 @@ pub(in crate::io) async fn fetch_checkpoint(connection: &Connection) -> io::Resu
 pub(in crate::io) async fn fetch_term(connection: &Connection) -> io::Result<Option<RaftStateReport>> {
     let frames = send_request(connection, RepairRequest::RecoveryState, PEER_MESSAGE_BYTES_MAX).await?;
     frames.first().map(|frame| postcard::from_bytes(frame).map_err(invalid)).transpose()
+}
+
+/// Reports the progress of this broker's snapshot transfer.
+pub(in crate::io) async fn report_progress(
+    connection: &Connection,
+    report: SnapshotReport,
+) -> io::Result<()> {
+    send_request(connection, RepairRequest::Progress(report), 0).await.map(drop)
 }
 
 async fn send_request(
@@ -130,9 +149,15 @@ async fn send_request(
 }
 
 /// Serves the repair requests on an incoming peer connection, one at a time.
-pub(in crate::io) async fn serve(broker: Rc<dyn LocalPeer>, disk: Arc<dyn Disk>, connection: Connection) {
+pub(in crate::io) async fn serve(
+    broker: Rc<dyn LocalPeer>,
+    disk: Arc<dyn Disk>,
+    peer: BrokerId,
+    connection: Connection,
+) {
+    let mut reader = None;
     while let Ok((send, recv)) = connection.accept_bi().await {
-        if let Err(error) = serve_one(&*broker, Arc::clone(&disk), send, recv).await {
+        if let Err(error) = serve_one(&*broker, Arc::clone(&disk), peer, &mut reader, send, recv).await {
             tracing::debug!(error = with_causes(&error), "cannot serve a repair request");
         }
     }
@@ -141,6 +166,8 @@ pub(in crate::io) async fn serve(broker: Rc<dyn LocalPeer>, disk: Arc<dyn Disk>,
 async fn serve_one(
     broker: &dyn LocalPeer,
     disk: Arc<dyn Disk>,
+    peer: BrokerId,
+    reader: &mut Option<SequentialReader>,
     mut send: SendStream,
     mut recv: RecvStream,
 ) -> io::Result<()> {
@@ -148,19 +175,23 @@ async fn serve_one(
     match postcard::from_bytes(&request).map_err(invalid)? {
         RepairRequest::Entries { after, until } => {
             let after = position_from_tuple(after);
-            // Only the index of `last_entry` is used.
-            let gap = MissingEntryRange { prev_entry: after, last_entry: EntryId { index: until, ..after } };
-            for entry in
-                spawn_blocking(move || read_gap_entries(&*disk, gap, REPAIR_RESPONSE_BYTES)).await??
-            {
-                let mut head = BytesMut::with_capacity(ENTRY_HEADER_BYTES);
-                head.put_u64_le(entry.term);
-                head.put_u8(entry.kind as u8);
-                send.write_all_chunks(&mut framed(vec![head.freeze(), entry.data])).await?;
-            }
+            let previous = reader.take().filter(|reader| reader.position() == after);
+            let listed = Arc::clone(&disk);
+            let current = match previous {
+                Some(previous) => previous,
+                None => spawn_blocking(move || SequentialReader::new(&*listed, after)).await??,
+            };
+            *reader = send_entries(&disk, current, until, &mut send).await?;
         }
-        RepairRequest::Checkpoint => {
-            if let Some(snapshot) = spawn_blocking(move || Snapshot::newest(&*disk)).await?? {
+        RepairRequest::Progress(report) => broker.handle_snapshot_report(peer, report),
+        RepairRequest::Checkpoint { log_end, missing } => {
+            *reader = None;
+            broker.handle_snapshot_request(
+                peer,
+                log_end.map(|(index, term)| LogEnd { index, term, commit: 0 }),
+            );
+            let load = move || Snapshot::newest_without(&*disk, missing.unwrap_or(0));
+            if let Some(snapshot) = spawn_blocking(load).await?? {
                 let head = CheckpointHeader {
                     index: snapshot.index,
                     before: position_to_tuple(snapshot.prev_entry),
@@ -182,4 +213,34 @@ async fn serve_one(
         }
     }
     send.finish().map_err(io::Error::other)
+}
+
+/// Sends one response of entries up to the index `until`. QUIC transmits each chunk while the next one is read. Returns
+/// the reader if more entries follow.
+async fn send_entries(
+    disk: &Arc<dyn Disk>,
+    mut reader: SequentialReader,
+    until: Index,
+    send: &mut SendStream,
+) -> io::Result<Option<SequentialReader>> {
+    let mut sent_bytes = 0;
+    while sent_bytes < REPAIR_RESPONSE_BYTES {
+        let disk = Arc::clone(disk);
+        let entries;
+        (entries, reader) = spawn_blocking(move || (reader.read(&*disk, until, CHUNK_BYTES), reader)).await?;
+        if entries.is_empty() {
+            return Ok(None);
+        }
+        // One buffer for the whole chunk, because QUIC searches its unacknowledged buffers for each packet.
+        let mut chunk = BytesMut::with_capacity(entries.iter().map(Entry::encoded_bytes).sum());
+        for entry in entries {
+            chunk.put_u32_le(u32::try_from(ENTRY_HEADER_BYTES + entry.data.len()).map_err(invalid)?);
+            chunk.put_u64_le(entry.term);
+            chunk.put_u8(entry.kind as u8);
+            chunk.put_slice(&entry.data);
+        }
+        sent_bytes += chunk.len();
+        send.write_chunk(chunk.freeze()).await?;
+    }
+    Ok(Some(reader))
 }

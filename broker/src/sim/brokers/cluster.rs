@@ -5,6 +5,7 @@ use std::error::Error;
 use bytes::Bytes;
 use sequor_protocol::{BrokerId, Response};
 use sequor_state::cpu_cost;
+use sequor_wal::OpenError;
 
 use super::machine::{CrashKind, SimMachine, StartError};
 use crate::{
@@ -85,6 +86,12 @@ impl SimWorld {
                 self.coverage.record("disk error at a start");
                 return self.crash_on_disk_error(broker);
             }
+            Err(StartError::LogDiscarded) => return self.resume_snapshot_transfer(broker),
+            Err(StartError::Log(OpenError::Corrupt(damage)))
+                if machine.corruption().explains_failure(Some(&damage.file)) =>
+            {
+                return self.repair_segment(broker, &damage.file);
+            }
             Err(error) if machine.corruption().explains_failure(error.blamed_file()) => {
                 self.coverage.record("detected corruption and did not start");
                 machine.halted = true;
@@ -106,6 +113,7 @@ impl SimWorld {
             }
             self.checker.check_restart(broker, core, machine.synced(), &mut self.coverage)?;
         }
+        self.check_replaced_log(broker)?;
         self.machine(broker).mark_vote_synced();
         let boot = self.machine(broker).boot;
         self.schedule_after(0, SimEvent::Tick { broker, boot });
@@ -184,7 +192,7 @@ impl SimWorld {
             }
             Some(&HaltReason::NeedsSnapshot { leader }) => {
                 self.take_down(broker, CrashKind::Kill, None);
-                self.schedule_after(0, SimEvent::SnapshotChunk { broker, leader: leader.0, boot });
+                self.schedule_after(0, SimEvent::SnapshotChunk { broker, source: leader.0, boot });
                 return Ok(());
             }
             Some(HaltReason::Removed) => return self.stop_for_removal(broker),
@@ -597,12 +605,26 @@ impl SimWorld {
             .iter()
             .filter(|machine| !machine.corruption().is_empty() && machine.id != broker)
             .count();
-        if (corrupt_disks + 1) * 2 >= self.machines.len() {
+        // If the membership changes, any broker may become necessary for a quorum. So the corruption must be repairable.
+        let is_log_only = self.checker.members().is_some();
+        let is_tolerated = match self.checker.members() {
+            Some(members) => {
+                let is_intact = |id: &BrokerId| {
+                    id.0 == broker || self.machines[machine_index(id.0)].corruption().is_empty()
+                };
+                members.voters().count() >= 3
+                    && members.voters().all(|id| is_intact(&id))
+                    && self.is_member(broker)
+            }
+            None => (corrupt_disks + 1) * 2 < self.machines.len(),
+        };
+        if !is_tolerated {
             return Ok(());
         }
         self.crash_broker(broker, CrashKind::Kill, Some(down_us))?;
         if self.machine(broker).core.is_none()
-            && let Some(how) = self.machines[machine_index(broker)].inject_bit_rot(&mut self.random)
+            && let Some(how) =
+                self.machines[machine_index(broker)].inject_bit_rot(is_log_only, &mut self.random)
         {
             self.coverage.record(Fault::BitRot { broker, down_us }.name());
             self.coverage.record(how);

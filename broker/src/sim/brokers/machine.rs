@@ -7,9 +7,8 @@ use sequor_protocol::{BrokerId, ClusterId, Incarnation, Timeline};
 use sequor_state::cluster::initial_state::InitialClusterConfig;
 use sequor_wal::{
     BrokerIdentity, Checkpoint, CheckpointError, CorruptionDetails, Disk, EntryId, IdentityFileError, Index,
-    IoPriority, Log, LogRestorer, MissingEntryRange, OpenError, PreallocateTask, RecoveredLog, RecoveredVote,
-    SyncError, Vote, WriteTask, disk::memory::MemoryDisk, open_trimmed, open_with_table, read_gap_entries,
-    snapshot_install,
+    IoPriority, Log, LogRestorer, OpenError, PreallocateTask, RecoveredLog, RecoveredVote, SyncError, Vote,
+    WriteTask, disk::memory::MemoryDisk, open_trimmed, open_with_table, snapshot_install,
 };
 use thiserror::Error;
 
@@ -18,8 +17,7 @@ use crate::{
     core::{
         BackupReadTask, BrokerCore, CHECKPOINTS_KEPT, CoreSettings, CoreStartupState, DiskReadTask,
         RaftTiming, RetentionPolicy, SaveCheckpointError, VoteRecovery,
-        applied_state::snapshot::{Snapshot, SnapshotInstallStep, SnapshotReceiver},
-        time::MonotonicTime,
+        applied_state::snapshot::SnapshotReceiver, time::MonotonicTime,
     },
     sim::{
         faults::{
@@ -75,8 +73,6 @@ impl MachineConfig {
     }
 }
 
-/// Size of a chunk of the log in a snapshot transfer, in bytes.
-const CHUNK_BYTES: usize = 16 << 10;
 /// Number of entries between two checkpoints. It is small, so that the log is trimmed often.
 const CHECKPOINT_ENTRIES: u64 = 60;
 /// A checkpoint lists all segments, so it gets more expensive as the log grows. The interval between checkpoints is
@@ -106,7 +102,7 @@ pub(in crate::sim) struct DurableState {
 pub(in crate::sim) struct SimMachine {
     pub(in crate::sim) id: u64,
     pub(in crate::sim) clock: SimClock,
-    config: MachineConfig,
+    pub(super) config: MachineConfig,
     disk: MemoryDisk,
     initial_state: CoreStartupState,
     /// Entries between two checkpoints; `None` if the broker writes none.
@@ -140,7 +136,7 @@ pub(in crate::sim) struct SimMachine {
     pub(in crate::sim) hangs_until: MonotonicTime,
     /// All disk operations block until this time, and then finish with their usual latency.
     pub(in crate::sim) disk_blocked_until: MonotonicTime,
-    corruption: CorruptedFiles,
+    pub(super) corruption: CorruptedFiles,
     /// The vote file as it was at the last start.
     older_vote: Vec<u8>,
     /// The broker has not joined the cluster yet, and is not started.
@@ -152,7 +148,9 @@ pub(in crate::sim) struct SimMachine {
     /// The broker has lost its newest log segments.
     pub(in crate::sim) has_lost_log_tail: bool,
     /// The snapshot transfer in progress, if the broker has shut down its core to receive one.
-    snapshot_receiver: Option<SnapshotReceiver>,
+    pub(super) snapshot_receiver: Option<SnapshotReceiver>,
+    /// The last synced entry of a log that a snapshot has replaced, until the broker has started.
+    pub(super) replaced_log_end: Option<EntryId>,
     /// The disk has lost entries that the broker had acknowledged to a leader. The broker must detect that.
     pub(in crate::sim) must_detect_loss: bool,
 }
@@ -168,6 +166,8 @@ pub(in crate::sim) enum StartError {
     Disk(#[from] SyncError),
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
+    #[error("the log is discarded")]
+    LogDiscarded,
     /// The vote is lost.
     #[error("{0}")]
     Vote(CorruptionDetails, Box<VoteRecovery>),
@@ -181,7 +181,7 @@ impl StartError {
             Self::Log(OpenError::Corrupt(damage) | OpenError::EndLost(damage)) | Self::Vote(damage, _) => {
                 Some(&damage.file)
             }
-            Self::Log(_) | Self::Disk(_) | Self::Checkpoint(_) => None,
+            Self::Log(_) | Self::Disk(_) | Self::Checkpoint(_) | Self::LogDiscarded => None,
         }
     }
 }
@@ -228,6 +228,7 @@ impl SimMachine {
             lost_vote: None,
             has_lost_log_tail: false,
             snapshot_receiver: None,
+            replaced_log_end: None,
             must_detect_loss: false,
         }
     }
@@ -247,10 +248,14 @@ impl SimMachine {
         let incarnation = Incarnation(identity.incarnation.unwrap_or_default());
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
         self.snapshot_receiver = None;
-        match snapshot_install::finish(&disk)? {
-            // A newly installed snapshot replaces the log, so it need not contain what the old log had synced.
-            true => self.synced.last = None,
-            false => snapshot_install::discard(&disk)?,
+        if snapshot_install::is_pending(&*disk)? {
+            self.corruption.clear_segments(|_| true);
+            // A snapshot replaces the log, so it need not contain what the old log had synced.
+            self.replaced_log_end = self.synced.last.take().or(self.replaced_log_end);
+            snapshot_install::finish(&disk)?;
+        }
+        if snapshot_install::is_log_discarded(&*disk)? {
+            return Err(StartError::LogDiscarded);
         }
         let start = self.newest_state(&self.disk)?;
         // A real broker does not read the segments in its segment table at startup, and leaves them to the scrub. In
@@ -297,7 +302,7 @@ impl SimMachine {
     }
 
     /// Loads the newest checkpoint, or returns the cluster's initial state if there is none.
-    fn newest_state(&self, disk: &MemoryDisk) -> Result<CoreStartupState, CheckpointError> {
+    pub(super) fn newest_state(&self, disk: &MemoryDisk) -> Result<CoreStartupState, CheckpointError> {
         let newest = Checkpoint::load_latest(disk)?;
         let start = newest.map(|newest| {
             CoreStartupState::from_checkpoint(&newest).expect("the checkpoint was written completely")
@@ -407,40 +412,6 @@ impl SimMachine {
         self.synced = expected;
     }
 
-    /// Receives the next chunk of a snapshot from the disk of another broker: first the checkpoint, then the log
-    /// entries. Returns whether more chunks follow.
-    pub(in crate::sim) fn receive_snapshot_chunk(&mut self, other: &MemoryDisk) -> Result<bool, SyncError> {
-        let next = match self.snapshot_receiver.take() {
-            None => match Snapshot::newest(other) {
-                Ok(Some(snapshot)) if snapshot.index > self.newest_checkpoint => {
-                    let (disk, settings) = (Arc::new(self.disk.clone()), self.config.wal_settings());
-                    let disk: Arc<dyn Disk> = disk;
-                    snapshot.install(&disk, &identity(self.id, Some(incarnation(self.id))), settings)?
-                }
-                _ => return Ok(false),
-            },
-            Some(snapshot_receiver) => {
-                let gap = MissingEntryRange {
-                    prev_entry: snapshot_receiver.last_received,
-                    last_entry: snapshot_receiver.last_expected,
-                };
-                match read_gap_entries(other, gap, CHUNK_BYTES) {
-                    Ok(entries) if !entries.is_empty() => snapshot_receiver.append(entries)?,
-                    _ => return Ok(false),
-                }
-            }
-        };
-        if let SnapshotInstallStep::Receive(snapshot_receiver) = next {
-            self.snapshot_receiver = Some(snapshot_receiver);
-        }
-        Ok(self.snapshot_receiver.is_some())
-    }
-
-    /// Returns whether the next start will install a received snapshot.
-    pub(in crate::sim) fn has_pending_snapshot(&self) -> bool {
-        snapshot_install::is_pending(&self.disk).is_ok_and(|is_pending| is_pending)
-    }
-
     /// Treats the vote that the broker recovered at its start as synced, as the core does.
     pub(in crate::sim) fn mark_vote_synced(&mut self) {
         self.synced.vote = self.core.as_ref().map_or(self.synced.vote, |core| core.log().vote());
@@ -532,9 +503,16 @@ impl SimMachine {
 
     /// Corrupts synced data on the disk. Returns the coverage label of the corruption, or `None` if nothing can be
     /// corrupted yet.
-    pub(in crate::sim) fn inject_bit_rot(&mut self, random: &mut ChaCha8Rng) -> Option<&'static str> {
+    pub(in crate::sim) fn inject_bit_rot(
+        &mut self,
+        is_log_only: bool,
+        random: &mut ChaCha8Rng,
+    ) -> Option<&'static str> {
         debug_assert!(self.core.is_none(), "the broker must be stopped");
-        let corrupted = bit_rot::inject(&self.disk, &self.corruption, &self.older_vote, random)?;
+        let corrupted = match is_log_only {
+            true => bit_rot::inject_into_log(&self.disk, random)?,
+            false => bit_rot::inject(&self.disk, &self.corruption, &self.older_vote, random)?,
+        };
         let label = corrupted.label;
         self.corruption.add(corrupted);
         Some(label)

@@ -7,7 +7,8 @@
 //! a quorum of other disks protect against that case.
 //!
 //! The simulator tracks every corrupted file in [`CorruptedFiles`]. A broker that fails to start must name one of these
-//! files. A broker that starts must be able to read its whole log.
+//! files. A broker that starts must be able to read its whole log. It repairs corrupt segments from its peers
+//! (`sim/brokers/segment_repair.rs`).
 
 use std::fmt;
 
@@ -68,6 +69,11 @@ impl CorruptedFiles {
         self.older_vote = false;
     }
 
+    /// Clears the corruption of the segments that the broker has rewritten or deleted.
+    pub(in crate::sim) fn clear_segments(&mut self, is_gone: impl Fn(&String) -> bool) {
+        self.files.retain(|file| segment_id(file).is_none() || !is_gone(file));
+    }
+
     /// Returns whether the injected corruption explains a startup error that names the file `blamed`. One corrupt copy
     /// of the vote is no explanation, because the broker must tolerate it. The error may also name a neighbour of the
     /// corrupt segment: recovery of the next segment needs the corrupt segment's last block, and recovery of a previous
@@ -112,9 +118,7 @@ pub(in crate::sim) fn inject(
     older_vote: &[u8],
     random: &mut ChaCha8Rng,
 ) -> Option<Corruption> {
-    let names = disk.list().unwrap_or_default();
-    let segments: Vec<&String> = names.iter().filter(|name| name.starts_with(SEGMENT_PREFIX)).collect();
-    let old = segments.len().checked_sub(LAST_SEGMENTS).filter(|old| *old > 0)?;
+    old_segments(disk)?;
     if chance(random, VOTES_PER_MILLE) {
         let copy = |random: &mut ChaCha8Rng| within(random, (0, VOTE_COPY_LAST)) * VOTE_COPY_BYTES;
         if chance(random, OLDER_VOTES_PER_MILLE) {
@@ -137,7 +141,21 @@ pub(in crate::sim) fn inject(
     if chance(random, IDENTITIES_PER_MILLE) {
         return corrupt_sector(disk, IDENTITY_FILE, |_| 0, random);
     }
-    let name = *pick(random, &segments[..old]);
+    inject_into_log(disk, random)
+}
+
+/// Returns the segments that may be corrupted, or `None` if there are none.
+fn old_segments(disk: &MemoryDisk) -> Option<Vec<String>> {
+    let mut segments = disk.list().ok()?;
+    segments.retain(|name| name.starts_with(SEGMENT_PREFIX));
+    segments.truncate(segments.len().checked_sub(LAST_SEGMENTS).filter(|old| *old > 0)?);
+    Some(segments)
+}
+
+/// Corrupts a segment on the disk of a stopped broker, if any segment is eligible.
+pub(in crate::sim) fn inject_into_log(disk: &MemoryDisk, random: &mut ChaCha8Rng) -> Option<Corruption> {
+    let segments = old_segments(disk)?;
+    let name: &String = pick(random, &segments);
     let sectors = disk.image(name).map_or(0, |image| image.len() / SECTOR_BYTES) as u64;
     if sectors == 0 {
         return None;

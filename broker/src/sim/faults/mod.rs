@@ -205,11 +205,7 @@ pub(super) fn schedule(
     if profile == FaultProfile::Congested {
         return congestion_schedule(random, brokers, clients, until);
     }
-    let mut kinds = enabled_kinds(random);
-    if profile == FaultProfile::Members {
-        // Bit rot must leave a quorum of intact disks, and membership changes alter the quorum.
-        kinds.retain(|kind| *kind != BIT_ROT);
-    }
+    let kinds = enabled_kinds(random);
     let mut now = MonotonicTime::from_ms(within(random, (100, 600)));
     while now < until {
         if chance(random, FAULT_FREE_PER_MILLE) {
@@ -411,7 +407,8 @@ fn random_fault(random: &mut ChaCha8Rng, kind: usize, brokers: u64, clients: usi
         15 => Fault::FailDisk { broker },
         16 if down_us.is_multiple_of(3) => Fault::HangAllDisks { for_us: down_us },
         16 => Fault::HangDisk { broker, for_us: down_us },
-        BIT_ROT => Fault::BitRot { broker, down_us },
+        // After a long downtime, the peers may have trimmed the corrupt entries.
+        BIT_ROT => Fault::BitRot { broker, down_us: down_us * pick(random, &[1, 1, 4, 16]) },
         18 => Fault::RetryStorm { times: within(random, (2, 12)) },
         19 => Fault::CutClient { client, broker, inbound: chance(random, 500) },
         20 => Fault::SendGarbage { client },

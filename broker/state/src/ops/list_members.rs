@@ -13,6 +13,7 @@ impl ReadOp for ListMembersRequest {
             role: member.role,
             replaces: member.replaces,
             lag: None,
+            snapshot: None,
         });
         // Include the initial configuration, which a joining broker needs. If that broker started without the initial
         // members, it could elect itself and bootstrap a separate cluster.

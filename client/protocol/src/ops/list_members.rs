@@ -1,5 +1,7 @@
 //! Listing the members of the cluster.
 
+use std::fmt;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -46,6 +48,24 @@ pub struct MemberInfo {
     /// Number of log entries by which the broker is behind the leader. `None` if the leader has had no recent contact
     /// with it, or if a follower responded.
     pub lag: Option<u64>,
+    /// The progress of the snapshot that the broker is receiving. `None` if it receives none, or if a follower
+    /// responded.
+    pub snapshot: Option<SnapshotProgress>,
+}
+
+/// How much of a snapshot's log a broker has stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotProgress {
+    /// Size of the stored entries, in bytes.
+    pub received_bytes: u64,
+    /// Share of the snapshot's entries that are stored, from 0 to 100.
+    pub percent: u8,
+}
+
+impl fmt::Display for SnapshotProgress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}%, {} MiB", self.percent, self.received_bytes >> 20)
+    }
 }
 
 /// The role of a broker in the membership of the cluster.

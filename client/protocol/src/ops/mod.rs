@@ -59,7 +59,7 @@ pub use list_fences::{FenceStatus, ListFencesRequest, ListFencesResponse};
 pub use list_groups::{GroupLag, ListGroupsRequest, ListGroupsResponse};
 pub use list_leases::{LeaseInfo, ListLeasesRequest, ListLeasesResponse};
 pub use list_members::{
-    EncodedInitialConfig, ListMembersRequest, ListMembersResponse, MemberInfo, MemberRole,
+    EncodedInitialConfig, ListMembersRequest, ListMembersResponse, MemberInfo, MemberRole, SnapshotProgress,
 };
 pub use list_producers::{ListProducersRequest, ListProducersResponse};
 pub use list_topics::{ListTopicsRequest, ListTopicsResponse};

@@ -279,6 +279,12 @@ fn check_brokers(rows: &[BrokerStatusRow]) -> Vec<Finding> {
         }
     }
     for row in rows.iter().filter(|row| !row.reachable && Some(row.id) != unreachable_leader) {
+        if let Some(progress) = row.snapshot {
+            let message = format!("broker {} is receiving a snapshot ({progress})", row.id);
+            let advice = "it does not vote until the transfer is complete, so keep the other brokers running";
+            findings.push(Finding::new(Severity::Warning, message, advice));
+            continue;
+        }
         let message = format!("broker {} is unreachable at {}", row.id, row.address);
         findings.push(Finding::new(Severity::Warning, message, ADVICE_UNREACHABLE));
     }
@@ -510,6 +516,7 @@ mod tests {
                 id,
                 address: format!("10.0.0.{id}:7400"),
                 version: None,
+                snapshot: None,
                 role: is_reachable.then_some(if id == 1 { RaftRole::Leader } else { RaftRole::Follower }),
                 term: is_reachable.then_some(4),
                 leader: is_reachable.then_some(1),

@@ -54,6 +54,7 @@ struct DiskState {
     /// A counter that increases with every crash and kill. I/O fails on files that were opened in an earlier
     /// generation.
     generation: u64,
+    copied_bytes: u64,
     names: BTreeMap<String, FileId>,
     /// Directory changes since the last directory sync: each name with the file that it referred to before. A crash
     /// keeps or loses each group atomically.
@@ -106,6 +107,12 @@ impl MemoryDisk {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Returns the number of bytes that were read with [`FixedSizeFile::read_into`].
+    #[must_use]
+    pub fn copied_bytes(&self) -> u64 {
+        self.lock().copied_bytes
     }
 
     /// Simulates a power failure. The seed decides which unsynced sectors and directory changes are lost. Everything
@@ -605,6 +612,7 @@ impl FixedSizeFile for MemoryRegion {
     fn read_into(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
         let at = self.check(position, into.len())?;
         into.copy_from_slice(&self.lock()?.files[self.id].read(at, into.len()));
+        self.lock()?.copied_bytes += into.len() as u64;
         Ok(())
     }
 

@@ -61,10 +61,11 @@ impl RaftNode {
 
     /// Returns whether the entry at a heartbeat's commit index has a different term here than on the leader. A
     /// heartbeat never carries a commit index beyond what this broker has acknowledged, so the two entries must be
-    /// equal. A leader that no longer has that entry sends term 0.
+    /// equal. A leader that no longer has that entry sends term 0, and a snapshot may have replaced it here.
     fn conflicts_with_acknowledged(&self, message: &Message) -> bool {
         let is_current = message.term >= self.term() && message.log_term != 0;
-        is_current && self.term_of(message.commit) != Some(message.log_term)
+        let is_trimmed = message.commit < self.log().first_index() - 1;
+        is_current && !is_trimmed && self.term_of(message.commit) != Some(message.log_term)
     }
 
     /// Returns whether a follower claims to be missing an entry that it has acknowledged in this term. There are two

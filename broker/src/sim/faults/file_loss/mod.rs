@@ -525,7 +525,7 @@ fn blames_file(error: &StartError, file: &str) -> bool {
         StartError::Identity(error) => matches!(error, IdentityFileError::NotInitialised),
         StartError::Log(_) => file != VOTE_FILE,
         StartError::Vote(..) => file == VOTE_FILE,
-        StartError::Disk(_) | StartError::Checkpoint(_) => false,
+        StartError::Disk(_) | StartError::Checkpoint(_) | StartError::LogDiscarded => false,
     };
     has_expected_kind && error.blamed_file() == Some(file)
 }

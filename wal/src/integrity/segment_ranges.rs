@@ -1,0 +1,131 @@
+//! Determines which entries the segment files of a closed log hold, from the header of each first block.
+
+use std::{io, sync::Arc};
+
+use crate::{
+    Disk, EntryId, FixedSizeFile, Index, SyncError,
+    format::{
+        block::{self, BlockHeader},
+        segment::{self, DecodedHeader, SegmentHeader},
+        vote_file,
+    },
+    integrity::repair::first_block,
+    recovery::segment_scan::segments_of,
+};
+
+/// A segment file that has a valid header.
+#[derive(Debug)]
+pub(crate) struct SegmentFile {
+    pub(crate) handle: Arc<dyn FixedSizeFile>,
+    pub(crate) header: SegmentHeader,
+}
+
+impl SegmentFile {
+    /// Opens segment `id`. Returns `None` if its header is invalid.
+    pub(crate) fn open(disk: &dyn Disk, id: u64) -> io::Result<Option<Self>> {
+        let handle = disk.open_cached(&segment::file_name(id))?;
+        let mut head = [0; segment::HEADER_BYTES];
+        if handle.bytes() >= head.len() as u64 {
+            handle.read_into(0, &mut head)?;
+        }
+        Ok(match SegmentHeader::read(&head, id, handle.bytes()) {
+            DecodedHeader::Valid(header) => Some(Self { handle, header }),
+            DecodedHeader::NewerFormat(_) | DecodedHeader::Invalid(_) => None,
+        })
+    }
+
+    /// Reads the header of the first block, without verifying it.
+    pub(crate) fn first_block_header(&self) -> io::Result<Option<BlockHeader>> {
+        let position = self.header.first_position();
+        let mut head = [0; block::HEADER_BYTES];
+        self.handle.read_into(position, &mut head)?;
+        Ok(BlockHeader::decode(&head, self.handle.bytes() - position).ok())
+    }
+}
+
+/// The start of one segment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SegmentStart {
+    pub(crate) id: u64,
+    /// The entry that precedes the first block, or `None` if that block is missing or corrupt.
+    pub(crate) prev_entry: Option<EntryId>,
+    is_verified: bool,
+}
+
+/// The segments of a directory, in ascending order.
+#[derive(Debug)]
+pub(crate) struct SegmentRanges {
+    /// The segments that may hold entries.
+    pub(crate) used: Vec<SegmentStart>,
+    /// The last segments, which have no first block and were never used according to the vote file.
+    spares: Vec<SegmentStart>,
+}
+
+impl SegmentRanges {
+    /// Reads two headers of each segment. An unreadable segment has an unknown start.
+    pub(crate) fn read(disk: &dyn Disk) -> io::Result<Self> {
+        let mut used = Vec::new();
+        let mut incarnation = None;
+        for (_, id) in segments_of(&disk.list()?) {
+            let file = SegmentFile::open(disk, id).ok().flatten();
+            incarnation = incarnation.or(file.as_ref().map(|file| file.header.incarnation));
+            let block = file.and_then(|file| file.first_block_header().ok()?);
+            used.push(SegmentStart {
+                id,
+                prev_entry: block.map(|block| block.predecessor()),
+                is_verified: false,
+            });
+        }
+        let vote = disk.read(vote_file::NAME).ok().flatten();
+        let newest = vote.and_then(|content| vote_file::newest_segment(&content, incarnation?));
+        let newest = newest.filter(|newest| *newest > 0).unwrap_or(u64::MAX);
+        let last_used = used.iter().rposition(|start| start.id <= newest || start.prev_entry.is_some());
+        let spares = used.split_off(last_used.map_or(0, |at| at + 1));
+        Ok(Self { used, spares })
+    }
+
+    /// Returns the position in `used` of the newest segment whose first block follows entry `index` or an earlier one.
+    pub(crate) fn newest_starting_by(&self, index: Index) -> Option<usize> {
+        self.used.iter().rposition(|start| start.prev_entry.is_some_and(|before| before.index <= index))
+    }
+
+    /// Verifies the first blocks on both sides of entry `index`. Returns whether one of them was corrupt.
+    pub(crate) fn verify_around(&mut self, disk: &dyn Disk, index: Index) -> bool {
+        let mut has_changed = false;
+        loop {
+            let from = self.newest_starting_by(index);
+            let known = self.used[from.unwrap_or(0)..].iter_mut().filter(|start| start.prev_entry.is_some());
+            let mut nearest = known.take(1 + usize::from(from.is_some()));
+            let Some(start) = nearest.find(|start| !start.is_verified) else { return has_changed };
+            start.is_verified = true;
+            if !matches!(first_block(disk, start.id), Ok(Some(_))) {
+                start.prev_entry = None;
+                has_changed = true;
+            }
+        }
+    }
+}
+
+/// Returns the entry that precedes the first segment, or `None` if that segment has no valid first block.
+///
+/// # Errors
+/// Returns an I/O error if the directory or the segment cannot be read.
+pub fn log_start(disk: &dyn Disk) -> io::Result<Option<EntryId>> {
+    let Some((_, id)) = segments_of(&disk.list()?).next() else { return Ok(None) };
+    Ok(first_block(disk, id).map_err(io::Error::other)?.map(|(_, before)| before))
+}
+
+/// Deletes the spare segments of a log that the caller has just closed. That makes room for a repair, and the next
+/// recovery does not have to read them.
+///
+/// # Errors
+/// Returns [`SyncError`] if the directory cannot be listed or a file cannot be deleted.
+pub fn remove_spare_segments(disk: &dyn Disk) -> Result<(), SyncError> {
+    let ranges =
+        SegmentRanges::read(disk).map_err(|source| SyncError::new("list", "the data directory", source))?;
+    // Delete the newest first, so that a crash leaves no gap.
+    for name in ranges.spares.iter().rev().map(|spare| segment::file_name(spare.id)) {
+        disk.remove(&name).map_err(|source| SyncError::new("remove", &name, source))?;
+    }
+    Ok(())
+}

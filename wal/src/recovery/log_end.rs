@@ -1,0 +1,105 @@
+//! Finds the end of a log that cannot be opened, and thus a bound on the entries that its broker has acknowledged.
+
+use crate::{
+    Disk, EntryId, Index, OpenError, RepairError, Term,
+    error::io_error,
+    format::{
+        checkpoint,
+        segment::{self, ScanItem, SegmentHeader},
+    },
+    injected_bugs::is_injected,
+    integrity::{
+        repair::{infer_header, read_salvageable},
+        segment_ranges::SegmentRanges,
+    },
+    recovery::{detect_lost_segments::check_end, segment_scan::segments_of},
+};
+
+/// The last entry of a log. The broker has acknowledged no later one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogEnd {
+    /// The index of the last entry.
+    pub index: Index,
+    /// The term of the last entry, or `Term::MAX` if only its index is known.
+    pub term: Term,
+    /// The highest index that is known to be committed.
+    pub commit: Index,
+}
+
+impl LogEnd {
+    /// Reads the end of the log from its last valid block, as recovery does. Earlier blocks may be corrupt. Returns
+    /// `None` if the newest segment is lost, truncated or partly unreadable.
+    ///
+    /// # Errors
+    /// Returns [`OpenError::Io`] if the directory or the vote file cannot be read, or a segment cannot be opened.
+    pub fn read(disk: &dyn Disk, incarnation: [u8; 16]) -> Result<Option<Self>, OpenError> {
+        let failed = |source| io_error("list", "the data directory", source);
+        let names = disk.list().map_err(failed)?;
+        let in_use = match check_end(disk, &names, incarnation) {
+            Err(OpenError::EndLost(_)) => return Ok(None),
+            in_use => in_use?,
+        };
+        let mut end = Self::default();
+        for start in SegmentRanges::read(disk).map_err(failed)?.used.iter().rev() {
+            let header = match infer_header(disk, &names, start.id) {
+                Ok(header) => SegmentHeader { incarnation, ..header },
+                Err(RepairError::Read(error)) => return Err(error),
+                // A crash can leave the first spare segment of an empty log without a header.
+                Err(_) if in_use == 0 && segments_of(&names).count() == 1 && is_blank(disk, start.id)? => {
+                    break;
+                }
+                Err(_) => return Ok(None),
+            };
+            let (bytes, is_whole) = read_salvageable(disk, &segment::file_name(start.id), header.bytes)?;
+            let is_zeroed = segment::is_zero(&bytes);
+            if is_zeroed && start.id > in_use {
+                continue;
+            }
+            if is_zeroed || !is_whole {
+                return Ok(None);
+            }
+            let last = segment::scan(&header, &bytes).items.into_iter().rev().find_map(|item| match item {
+                ScanItem::Block(_, block) => Some(block),
+                ScanItem::Fault(_) => None,
+            });
+            match last {
+                Some(block) => {
+                    end =
+                        Self { index: block.last.index, term: block.last.term, commit: block.header.commit };
+                    break;
+                }
+                // Only the newest segment can be without a block after a crash, and its header is then intact.
+                None if start.id < in_use || !bytes.starts_with(&header.encode()) => return Ok(None),
+                None => {}
+            }
+        }
+        // A log that starts directly after its checkpoint has no block.
+        let index = checkpoint::indexes(&names).max().unwrap_or(0);
+        Ok(Some(match index > end.index {
+            true => Self { index, term: Term::MAX, commit: index },
+            false => Self { commit: end.commit.max(index), ..end },
+        }))
+    }
+
+    /// Returns whether the committed log up to the entry with this index and term holds every entry of this log that
+    /// can ever be committed. The other entries of this log conflict with it, or would follow an entry of a later term.
+    #[must_use]
+    pub fn is_superseded_by(self, index: Index, term: Term) -> bool {
+        index >= self.index || term > self.term || is_injected("snapshot-drops-acknowledged")
+    }
+
+    /// Returns whether the Log Matching property proves that this log includes the entry `committed`.
+    #[must_use]
+    pub fn includes(self, committed: EntryId) -> bool {
+        committed.index <= self.commit || committed.term == self.term && committed.index <= self.index
+    }
+}
+
+/// Returns whether segment `id` holds only zeros.
+fn is_blank(disk: &dyn Disk, id: u64) -> Result<bool, OpenError> {
+    let name = segment::file_name(id);
+    let mut bytes = Vec::new();
+    let read = disk.open(&name).and_then(|handle| segment::read_whole(&*handle, &mut bytes));
+    read.map_err(|source| io_error("read", &name, source))?;
+    Ok(segment::is_zero(&bytes))
+}
