@@ -209,6 +209,7 @@ const SWARM: &[&str] = &[
     "wrote Resolve",
     "wrote ChangeTopic",
     "wrote RelocateRecords",
+    "wrote SplitExtent",
     "wrote TrimTopic",
     "leader delivered relocated records",
     "follower delivered relocated records",

@@ -3,8 +3,8 @@
 use sequor_protocol::Response;
 use sequor_wal::{Index, PrefetchTask, ReadBlockingPolicy};
 
-/// Maximum number of times that a request or reader waits for a background disk read without making progress, before the
-/// core blocks on the disk itself.
+/// Maximum number of times that a request or reader waits for a background disk read without making progress, before
+/// the core blocks on the disk itself.
 const DISK_RETRIES_MAX: u8 = 4;
 
 /// The result of one attempt to serve a read or build a delivery.
