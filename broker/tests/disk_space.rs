@@ -41,9 +41,8 @@ async fn append_until_removed(cluster: &Cluster, client: &Client, brokers: &[Bro
     }
 }
 
-/// The files of trimmed records stay until there are two newer checkpoints. This test writes none.
 #[test]
-fn retention_trims_by_size_and_by_age_before_files_are_deleted() {
+fn retention_trims_by_size_and_by_age() {
     run_with_timeout(async {
         let settings = PartialConfig { segment_bytes: Some(8 << 20), ..PartialConfig::default() };
         for (settings, retained_range) in [
@@ -84,7 +83,6 @@ fn trimmed_files_are_deleted_and_a_lagging_broker_gets_a_snapshot() {
         let cluster = Cluster::builder().brokers(3).settings(settings).start().await.unwrap();
         let client = Client::connect(&cluster.client_config()).await.unwrap();
         client.kv().put("mode", "a value that is too long to lie in the state itself").await.unwrap();
-        client.kv().set_retention(Duration::ZERO).await.unwrap();
         let lagging = BrokerId(3);
         cluster.kill(lagging).await.unwrap();
         let end = append_until_removed(&cluster, &client, &[BrokerId(1), BrokerId(2)]).await;
@@ -108,6 +106,36 @@ fn trimmed_files_are_deleted_and_a_lagging_broker_gets_a_snapshot() {
         client.producer("q").open().await.unwrap().append(Record::new("more")).await.unwrap();
         let mode = client.kv().get("mode").await.unwrap().unwrap();
         assert!(mode.value.unwrap().starts_with(b"a value"));
+        cluster.stop().await.unwrap();
+    });
+}
+
+/// Returns the deleted files in a directory that this process still maps. They occupy the disk.
+fn deleted_mappings(dir: &Path) -> usize {
+    let maps = fs::read_to_string("/proc/self/maps").unwrap();
+    maps.lines().filter(|line| line.contains(dir.to_str().unwrap()) && line.ends_with("(deleted)")).count()
+}
+
+#[test]
+fn deleted_segments_are_closed_although_a_reader_has_stalled_in_them() {
+    run_with_timeout(async {
+        let settings = PartialConfig { segment_bytes: Some(8 << 20), ..PartialConfig::default() };
+        let cluster = Cluster::builder().brokers(1).settings(settings).start().await.unwrap();
+        let client = Client::connect(&cluster.client_config()).await.unwrap();
+        let producer = client.producer("p").open().await.unwrap();
+        for _ in 0..120 {
+            producer.append(Record::new(vec![b'x'; VALUE_BYTES])).await.unwrap();
+        }
+        let mut stalled = client.tail(Offset(0)).await.unwrap();
+        stalled.recv().await.unwrap();
+        for _ in 0..40 {
+            producer.append(Record::new(vec![b'x'; VALUE_BYTES])).await.unwrap();
+        }
+        client.trim(Offset(160)).await.unwrap();
+        let data = cluster.dir().path().join("broker-1");
+        while first_segment(&data) < 9 || deleted_mappings(&data) > 0 {
+            sleep(Duration::from_millis(20)).await;
+        }
         cluster.stop().await.unwrap();
     });
 }

@@ -33,6 +33,7 @@ mod large_requests;
 mod lease_renewals;
 mod leases;
 mod library_checks;
+mod log_pins;
 mod long_round_trips;
 mod lost_segments;
 mod manual_cluster;

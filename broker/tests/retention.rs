@@ -2,15 +2,15 @@
 //! everywhere.
 
 use sequor_broker::core::{
-    CoreStartupState, HaltReason, RetentionPolicy, Subscription,
+    CHECKPOINTS_KEPT, CoreStartupState, HaltReason, RetentionPolicy, Subscription,
     applied_state::snapshot::{Snapshot, SnapshotInstallStep},
 };
 use sequor_client::{
     core::Transaction,
     protocol::{
         BrokerId, Epoch, GetEndRequest, KeyRange, LogBounds, Offset, Op, ProducerId, RangeQuery,
-        RangeRequest, Rejection, Request, Response, RetainRequest, Revision, SegmentRetentionReason,
-        Sequence, SubscribeRequest, TrimRequest, TrimResponse, WatchRequest,
+        RangeRequest, Rejection, Request, Response, RetainRequest, Revision, Sequence, SubscribeRequest,
+        TrimRequest, TrimResponse, WatchRequest,
     },
 };
 use sequor_state::entry_effects::FEATURE_LEVEL;
@@ -57,7 +57,9 @@ pub(crate) fn write_checkpoint(cluster: &mut ManualCluster, id: u64) {
     let disk = cluster.disks[usize::try_from(id - 1).unwrap()].clone();
     let state = cluster.core(id).freeze().unwrap();
     state.save(&disk, &IoPriority::high()).unwrap();
-    if let Some(removal) = cluster.core(id).handle_checkpoint(state.log_requirements()) {
+    Checkpoint::prune(&disk, CHECKPOINTS_KEPT).unwrap();
+    cluster.core(id).handle_checkpoint(state.log_requirements());
+    if let Some(removal) = cluster.core(id).poll_segment_deletion() {
         let segments = removal.run().unwrap();
         assert!(segments > 0);
         cluster.core(id).handle_segments_removed(segments);
@@ -168,8 +170,7 @@ fn live_values_are_relocated_when_they_block_segment_deletion() {
     }
     assert_eq!(cluster.core(1).log().first_index(), 1, "a live value is stored in the first segment");
     let before = cluster.core(1).state().hash();
-    cluster.now = cluster.now + 2 * TICK_US;
-    cluster.run_until_idle();
+    cluster.advance_ticks(4);
     assert_ne!(cluster.core(1).state().hash(), before, "log time has passed with the entry");
     for _ in 0..2 {
         write_checkpoint(&mut cluster, 1);
@@ -179,10 +180,11 @@ fn live_values_are_relocated_when_they_block_segment_deletion() {
     assert_eq!(cluster.core(2).state().hash(), cluster.core(1).state().hash());
 }
 
-/// Advances time and writes the urgent checkpoints, until all brokers have deleted the start of their log.
-fn wait_for_space(cluster: &mut ManualCluster) {
+/// Advances time and writes the checkpoints that are due, until no broker has more space to free.
+pub(crate) fn wait_for_space(cluster: &mut ManualCluster) {
     let mut newest = [0; 3];
     for _ in 0..1000 {
+        cluster.advance_ticks(HEARTBEAT_TICKS + 1);
         for id in 1..=3 {
             let newest = &mut newest[id as usize - 1];
             if cluster.core(id).is_checkpoint_due(*newest, u64::MAX) {
@@ -190,12 +192,11 @@ fn wait_for_space(cluster: &mut ManualCluster) {
                 write_checkpoint(cluster, id);
             }
         }
-        if (1..=3).all(|id| cluster.core(id).health().retention_reason == SegmentRetentionReason::Readers) {
+        if cluster.cores.iter().all(|core| !core.retention_status().is_reclaiming) {
             return;
         }
-        cluster.advance_ticks(1);
     }
-    panic!("they still wait for {:?}", [1, 2, 3].map(|id| cluster.core(id).health().retention_reason));
+    panic!("the brokers are still busy: {:?}", [1, 2, 3].map(|id| cluster.core(id).retention_status()));
 }
 
 #[test]
@@ -207,8 +208,7 @@ fn immediate_trim_frees_disk_space_without_further_writes() {
     let producer = cluster.open("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next - 1);
-    assert!(!cluster.core(1).is_checkpoint_due(0, u64::MAX), "no immediate trim was requested");
-    assert_eq!(cluster.core(1).health().retention_reason, SegmentRetentionReason::Checkpoints);
+    assert!(!cluster.core(1).is_reclaim_urgent(), "no immediate trim was requested");
     cluster.call(Request::Trim(TrimRequest { before: Offset(next), reclaim_now: true }));
     wait_for_space(&mut cluster);
     for id in 1..=3 {
@@ -234,8 +234,7 @@ fn watcher_whose_changes_are_compacted_gets_a_snapshot() {
     trim(&mut cluster, next);
     for _ in 0..2 {
         (0..2).for_each(|_| write_checkpoint(&mut cluster, 1));
-        cluster.now = cluster.now + 2 * TICK_US;
-        cluster.run_until_idle();
+        cluster.advance_ticks(4);
     }
     assert!(cluster.core(1).log().first_index() > 10);
     let delivery = cluster.core(1).poll_delivery(1 << 20).expect("the watcher has a delivery");

@@ -4,8 +4,8 @@ use sequor_broker::core::{HaltReason, Subscription, applied_state::restore::trun
 use sequor_client::{
     Record, Transaction,
     protocol::{
-        Acks, AppendRequest, ChangeTopicRequest, Epoch, LimitedResourceKind, Offset, ProducerId,
-        RecordFilter, Rejection, Request, Response, RetainRequest, Sequence, TopicChange, TopicRetention,
+        Acks, AppendRequest, ChangeTopicRequest, Epoch, LimitedResourceKind, LogPin, LogPinHolder, Offset,
+        ProducerId, RecordFilter, Rejection, Request, Response, Sequence, TopicChange, TopicRetention,
         batch::BatchBuilder,
     },
 };
@@ -28,7 +28,7 @@ pub(crate) fn append_to(topic: &str, producer: ProducerId, sequence: u64, bytes:
     AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(sequence), batch }.into()
 }
 
-fn create(name: &str, retention: TopicRetention) -> Request {
+pub(crate) fn create(name: &str, retention: TopicRetention) -> Request {
     ChangeTopicRequest { name: name.into(), change: TopicChange::Create(retention) }.into()
 }
 
@@ -42,18 +42,23 @@ fn read_topic(cluster: &mut ManualCluster, topic: &str) -> Vec<(u64, u64)> {
     all
 }
 
-/// Writes two checkpoints on the leader, and lets it run the disk reads and slices of a relocation.
+/// Lets the leader write checkpoints and run the disk reads and slices of relocations, until it has freed all it can.
 fn free_space(cluster: &mut ManualCluster) {
-    write_checkpoint(cluster, 1);
-    write_checkpoint(cluster, 1);
-    for _ in 0..200 {
+    for _ in 0..1000 {
+        if cluster.core(1).is_checkpoint_due(0, u64::MAX) {
+            write_checkpoint(cluster, 1);
+        }
         cluster.advance_ticks(1);
         while let Some(task) = cluster.core(1).poll_disk_read() {
             cluster.core(1).handle_disk_read(&task.run());
         }
+        if !cluster.core(1).retention_status().is_reclaiming
+            && cluster.cores[1].applied_index() == cluster.cores[0].applied_index()
+        {
+            return;
+        }
     }
-    write_checkpoint(cluster, 1);
-    write_checkpoint(cluster, 1);
+    panic!("the leader is still busy: {:?}", cluster.core(1).retention_status());
 }
 
 #[test]
@@ -72,9 +77,6 @@ fn kept_records_are_relocated_with_both_offsets_and_the_old_segments_are_deleted
         next = fill_segments(&mut cluster, noise, next);
         let end = cluster.core(1).end();
         trim(&mut cluster, end.0);
-        // The audit record of a trim is a key, whose history would retain the log.
-        let oldest = Some(cluster.core(1).state().kv().revision());
-        cluster.call(RetainRequest { oldest, history_ms: None }.into());
         cluster.disks[0].set_cold(true);
         free_space(&mut cluster);
         cluster.disks[0].set_cold(false);
@@ -94,9 +96,11 @@ fn topic_that_fills_most_of_the_trimmed_segments_is_not_relocated() {
     let producer = cluster.open("p");
     (0..20).for_each(|sequence| _ = cluster.call(append_to("big", producer, sequence, 900_000)));
     trim(&mut cluster, 20);
-    let written = cluster.core(1).applied_index();
+    let written = cluster.core(1).log().counters().block_bytes;
     free_space(&mut cluster);
-    assert_eq!(cluster.core(1).applied_index(), written);
+    assert!(cluster.core(1).log().counters().block_bytes < written + 900_000, "no record is copied");
+    let pins = cluster.core(1).retention_status().pins;
+    assert!(pins.contains(&LogPin { holder: LogPinHolder::Topics, bytes: 16 << 20 }), "{pins:?}");
     assert_eq!(read_topic(&mut cluster, "big").len(), 20);
 }
 

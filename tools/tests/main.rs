@@ -20,6 +20,7 @@ mod cron;
 mod databases;
 mod dev_cluster;
 mod documented_limits;
+mod full_disk;
 mod help;
 mod job_crashes;
 mod kv;

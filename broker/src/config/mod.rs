@@ -22,6 +22,7 @@
 //! | `connections_max` | `SEQUOR_CONNECTIONS_MAX` | 1000 | maximum connected clients; administrators get 8 more |
 //! | `http` | `SEQUOR_HTTP` | none: off | TCP `ip:port` of `/metrics`, `/livez` and `/readyz`; unauthenticated |
 //! | `checkpoint_entries` | `SEQUOR_CHECKPOINT_ENTRIES` | 100,000 | entries between checkpoints; bounds the replay |
+//! | `checkpoint_bytes_max` | `SEQUOR_CHECKPOINT_BYTES_MAX` | 512 MiB | size of the state at which writes stop |
 //! | `scrub_minutes` | `SEQUOR_SCRUB_MINUTES` | 1440 | interval between checksum scans of all data; 0: continuous |
 //! | `keep_bytes` | `SEQUOR_KEEP_BYTES` | all | trim records once the log is larger than this |
 //! | `keep_hours` | `SEQUOR_KEEP_HOURS` | all | trim records that are older than this |
@@ -82,6 +83,10 @@ const CONNECTIONS_MAX: u32 = 100_000;
 const CONNECTIONS_DEFAULT: u32 = 1000;
 /// Maximum `checkpoint_entries`.
 const CHECKPOINT_ENTRIES_MAX: u64 = 1 << 40;
+/// The default and maximum of `checkpoint_bytes_max`. The state can still grow while a checkpoint is being written.
+pub const CHECKPOINT_BYTES_MAX: u64 = 512 << 20;
+/// Minimum `checkpoint_bytes_max`.
+const CHECKPOINT_BYTES_MIN: u64 = 64 << 10;
 
 /// Maximum `scrub_minutes`: one year.
 const SCRUB_MINUTES_MAX: u64 = 525_600;
@@ -126,6 +131,8 @@ pub struct Config {
     pub connections_max: u32,
     /// Number of log entries between two checkpoints.
     pub checkpoint_entries: u64,
+    /// Once a checkpoint has this many bytes, the broker accepts only writes that make the state smaller.
+    pub checkpoint_bytes_max: u64,
     /// Size-based retention: keeps at least this many bytes of the newest log, and trims older records.
     pub keep_bytes: Option<u64>,
     /// Time-based retention: trims records that are older than this many hours.
@@ -175,6 +182,8 @@ pub struct PartialConfig {
     pub connections_max: Option<u32>,
     /// See [`Config::checkpoint_entries`].
     pub checkpoint_entries: Option<u64>,
+    /// See [`Config::checkpoint_bytes_max`].
+    pub checkpoint_bytes_max: Option<u64>,
     /// See [`Config::keep_bytes`].
     pub keep_bytes: Option<u64>,
     /// See [`Config::keep_hours`].
@@ -202,7 +211,7 @@ pub struct PartialTlsConfig {
 }
 
 /// All configuration keys, as they are written in the configuration file.
-pub const KEYS: [&str; 19] = [
+pub const KEYS: [&str; 20] = [
     "data",
     "listen",
     "tls.ca_peers",
@@ -218,6 +227,7 @@ pub const KEYS: [&str; 19] = [
     "congestion_control",
     "connections_max",
     "checkpoint_entries",
+    "checkpoint_bytes_max",
     "keep_bytes",
     "keep_hours",
     "http",
@@ -321,6 +331,7 @@ impl Config {
             congestion_control: layer.congestion_control.unwrap_or_default(),
             connections_max: layer.connections_max.unwrap_or(CONNECTIONS_DEFAULT),
             checkpoint_entries: layer.checkpoint_entries.unwrap_or(100_000),
+            checkpoint_bytes_max: layer.checkpoint_bytes_max.unwrap_or(CHECKPOINT_BYTES_MAX),
             keep_bytes: layer.keep_bytes,
             keep_hours: layer.keep_hours,
             http: layer.http,
@@ -363,6 +374,12 @@ impl Config {
         check_range("mtu", u64::from(self.mtu), u64::from(MTU_MIN), u64::from(MTU_MAX))?;
         check_range("connections_max", u64::from(self.connections_max), 1, u64::from(CONNECTIONS_MAX))?;
         check_range("checkpoint_entries", self.checkpoint_entries, 1, CHECKPOINT_ENTRIES_MAX)?;
+        check_range(
+            "checkpoint_bytes_max",
+            self.checkpoint_bytes_max,
+            CHECKPOINT_BYTES_MIN,
+            CHECKPOINT_BYTES_MAX,
+        )?;
         check_range("scrub_minutes", self.scrub_minutes, 0, SCRUB_MINUTES_MAX)?;
         check_multiple("heartbeat_ms", self.heartbeat_ms, "tick_ms", self.tick_ms)?;
         check_multiple("election_ms", self.election_ms, "tick_ms", self.tick_ms)?;
@@ -452,6 +469,7 @@ impl PartialConfig {
             congestion_control: self.congestion_control.or(below.congestion_control),
             connections_max: self.connections_max.or(below.connections_max),
             checkpoint_entries: self.checkpoint_entries.or(below.checkpoint_entries),
+            checkpoint_bytes_max: self.checkpoint_bytes_max.or(below.checkpoint_bytes_max),
             keep_bytes: self.keep_bytes.or(below.keep_bytes),
             keep_hours: self.keep_hours.or(below.keep_hours),
             http: self.http.or(below.http),
@@ -487,6 +505,7 @@ impl PartialConfig {
             "congestion_control" => self.congestion_control = Some(parse(value, "`cubic` or `bbr`")?),
             "connections_max" => self.connections_max = Some(parse(value, "a count")?),
             "checkpoint_entries" => self.checkpoint_entries = Some(parse(value, "a count")?),
+            "checkpoint_bytes_max" => self.checkpoint_bytes_max = Some(parse(value, "a number of bytes")?),
             "keep_bytes" => self.keep_bytes = Some(parse(value, "a number of bytes")?),
             "keep_hours" => self.keep_hours = Some(parse(value, "a number of hours")?),
             "http" => self.http = Some(parse(value, "an address such as 127.0.0.1:7480")?),

@@ -5,7 +5,7 @@
 
 use sequor_protocol::BrokerId;
 
-use super::{BrokerCore, applied_state::retention::time_to_log_time_entry_ms, time::MonotonicTime};
+use super::{BrokerCore, time::MonotonicTime};
 
 impl BrokerCore {
     /// Returns whether this broker has no pending requests, has nothing left to write, evaluate, apply or send, and has
@@ -39,9 +39,6 @@ impl BrokerCore {
             .chain(state.sessions().first_deadline_ms())
             .chain(state.topics().next_expiry_ms());
         let until_ms = deadlines_ms.map(|deadline_ms| deadline_ms.saturating_sub(log_time_ms));
-        Some(
-            until_ms.fold(time_to_log_time_entry_ms(state, self.settings.retention, log_time_ms)?, u64::min)
-                * 1000,
-        )
+        Some(until_ms.fold(self.retention.time_to_no_op_ms(state, log_time_ms)?, u64::min) * 1000)
     }
 }

@@ -78,10 +78,10 @@ use sequor_wal::{Index, Log};
 use self::{
     applied_state::{
         indexed_state_machine::{AppliedState, AppliedView},
+        log_pins::LogPins,
         outgoing_snapshots::OutgoingSnapshots,
-        retention::RetentionTracker,
+        retention::RetentionScheduler,
         topic_trimmer::TopicTrimmer,
-        transfer_holds::TransferHolds,
     },
     client_principals::ClientRegistry,
     leader::{leader_state::LeaderState, pending_responses::PendingResponses, request_queue::RequestQueue},
@@ -94,9 +94,10 @@ use self::{
 };
 pub use self::{
     applied_state::{
-        initial_state::{CoreStartupState, LogRetentionBounds, SaveCheckpointError},
+        initial_state::{CoreStartupState, SaveCheckpointError},
+        log_pins::CHECKPOINTS_KEPT,
         outgoing_snapshots::SnapshotReport,
-        retention::CHECKPOINTS_KEPT,
+        state_pins::StatePins,
         transfer_holds::{HOLD_LEASE_US, TransferId},
     },
     client_principals::{ClientId, RequestOrigin, StreamId},
@@ -180,8 +181,9 @@ pub struct BrokerCore {
     /// The leader under which the current subscriptions and watches started.
     readers_leadership: Option<LeaderChanged>,
     responses: VecDeque<OutgoingResponse>,
-    retention: RetentionTracker,
-    holds: TransferHolds,
+    retention: RetentionScheduler,
+    pins: LogPins,
+    is_deleting_segments: bool,
     topic_trimmer: TopicTrimmer,
     outgoing_snapshots: OutgoingSnapshots,
     /// The CPU cost, in work units, incurred in the current event-loop iteration.
@@ -217,6 +219,7 @@ impl BrokerCore {
         now: MonotonicTime,
     ) -> Self {
         assert!(start.matches_log(&log), "the log does not contain the last entry of the start state");
+        let pins = LogPins::new(settings.retention, start.log_requirements(), start.state().log_time_ms());
         let state = AppliedState::new(start, log.first_index(), settings.feature_level);
         let members = Arc::clone(state.machine().members());
         Self {
@@ -231,8 +234,9 @@ impl BrokerCore {
             read_index_request: None,
             readers_leadership: None,
             responses: VecDeque::new(),
-            retention: RetentionTracker::default(),
-            holds: TransferHolds::default(),
+            retention: RetentionScheduler::new(settings.retention),
+            pins,
+            is_deleting_segments: false,
             topic_trimmer: TopicTrimmer::default(),
             outgoing_snapshots: OutgoingSnapshots::new(),
             work_units: Cell::new(0),
@@ -333,7 +337,7 @@ impl BrokerCore {
             self.replica.clock_mut().sync_to_leader(wall_ms, now);
         }
         self.work_units.set(0);
-        self.holds.expire(now);
+        self.update_holds(now);
         self.replica.log_mut().expire_residency(now.0);
         let members = self.state.machine().members();
         self.replica.update_wall_clock(now, i64::try_from(wall_ms).unwrap_or(i64::MAX), members.voters());
@@ -353,7 +357,7 @@ impl BrokerCore {
             let ready = self.pending_responses.take_confirmed(self.state.index());
             self.dispatch(ready);
             self.replica.send_commit_notices(now);
-            self.check_segment_ages();
+            self.plan_retention();
         }
         self.check_subscriptions();
     }

@@ -1,6 +1,6 @@
 //! The metrics that a broker reports in its status.
 
-use sequor_protocol::{CertificateExpiry, ConnectionStats, DiskSpace, LatencySummary};
+use sequor_protocol::{CertificateExpiry, ConnectionStats, DiskSpace, LatencySummary, ResourceUsage};
 
 /// The counters of a broker's socket since it started.
 ///
@@ -38,6 +38,8 @@ pub struct IoDriverStats {
     pub commit_latency: LatencySummary,
     /// The error of the last checkpoint, or `None` if it succeeded.
     pub checkpoint_error: Option<String>,
+    /// The size of the last checkpoint, and its limit.
+    pub checkpoint_usage: Option<ResourceUsage>,
 }
 
 /// The number of requests that a broker has received since it started. `BrokerActivityStats` documents the fields.

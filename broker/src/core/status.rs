@@ -32,14 +32,13 @@ impl BrokerCore {
         let IoDriverStats { disk_space, certificates, connections: callers, checkpoint_error, .. } =
             self.host_stats.clone();
         let (readiness, usage, panics) = (self.readiness(), self.highest_usage(), self.panics.counts());
-        let (log_kept_by, clock) = (self.retention.retention_reason(self.applied()), self.clock());
         BrokerHealth {
             readiness,
             disk_space,
             certificates,
             usage,
-            retention_reason: log_kept_by,
-            clock,
+            retention: self.retention_status(),
+            clock: self.clock(),
             connections: callers,
             panics,
             checkpoint_error,
@@ -65,7 +64,7 @@ impl BrokerCore {
     /// Returns the usage of the cluster's limits, and of the quotas that are closest to their limits. The list is
     /// capped because a status is not paginated.
     fn highest_usage(&self) -> Vec<ResourceUsage> {
-        let all = self.state.machine().usage().into_iter();
+        let all = self.state.machine().usage().into_iter().chain(self.host_stats.checkpoint_usage.clone());
         let (mut of_clients, mut usage): (Vec<_>, Vec<_>) = all.partition(|usage| usage.client.is_some());
         let per_mille =
             |usage: &ResourceUsage| u128::from(usage.count) * 1000 / u128::from(usage.limit.max(1));

@@ -29,7 +29,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use sequor_protocol::{BrokerId, BrokerStatus, ClockStatus, Offset, Response};
+use sequor_protocol::{BrokerId, BrokerStatus, ClockStatus, Offset, Response, SegmentResourceKind};
 use sequor_transport::close_codes::CloseCode;
 use sequor_wal::{PreallocateResult, PreallocateTask, ReadError, WriteCompletion, WriteTask};
 use tokio::{task::yield_now, time::sleep_until};
@@ -112,6 +112,7 @@ pub(super) struct BrokerEventLoop<'a> {
     logged_clock_skew: bool,
     /// The first readable offset, as last logged.
     logged_first_offset: Offset,
+    logged_exhaustion: Option<SegmentResourceKind>,
     phase: ShutdownPhase,
 }
 
@@ -151,6 +152,7 @@ impl<'a> BrokerEventLoop<'a> {
             logged_slow_disk: false,
             logged_clock_skew: false,
             logged_first_offset: first,
+            logged_exhaustion: None,
             phase: ShutdownPhase::Serving,
         })
     }
@@ -287,7 +289,8 @@ impl<'a> BrokerEventLoop<'a> {
         while let Some(copy_job) = core.poll_backup_read() {
             self.copier.submit(copy_job);
         }
-        self.checkpoints.poll(core);
+        self.checkpoints.poll(self.broker.now(), core);
+        self.log_exhaustion(core);
         while let Some(PanicReport { operation, lease, panic }) = core.poll_panic() {
             let lease = lease.map(|lease| lease.0);
             tracing::error!(operation, lease, error = %panic, "an operation panicked; it changed nothing");
@@ -315,6 +318,7 @@ impl<'a> BrokerEventLoop<'a> {
             fsync_latency: self.fsync_latency.summary(),
             commit_latency: self.commit_latency.histogram.summary(),
             checkpoint_error: self.checkpoints.error.clone(),
+            checkpoint_usage: Some(self.checkpoints.usage()),
         });
         self.monitor.publish(StatusSnapshot {
             taken_at: Instant::now(),
@@ -324,6 +328,8 @@ impl<'a> BrokerEventLoop<'a> {
             first_offset: core.first_offset(),
             clock: core.clock(),
             panics: core.panics(),
+            checkpoint_usage: self.checkpoints.usage(),
+            retention: core.retention_status(),
             is_checkpoint_failing: self.checkpoints.error.is_some(),
             state: core.state_and_log_time(),
             is_behind: false,
@@ -482,9 +488,11 @@ impl<'a> BrokerEventLoop<'a> {
     }
 
     fn handle_preallocated(&mut self, prepared: PreallocateResult) {
-        let mut core = self.broker.core();
-        let before = core.exhausted_resource();
-        core.handle_preallocated(self.broker.now(), prepared);
+        self.broker.core().handle_preallocated(self.broker.now(), prepared);
+    }
+
+    fn log_exhaustion(&mut self, core: &BrokerCore) {
+        let before = std::mem::replace(&mut self.logged_exhaustion, core.exhausted_resource());
         match core.exhausted_resource() {
             now if now == before => {}
             Some(lacking) => {

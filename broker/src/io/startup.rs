@@ -123,14 +123,17 @@ pub(super) fn open(
         return Err(unusable(DataDirError::LogDiscarded));
     }
     snapshot_install::discard(&disk).map_err(failed)?;
-    let LoadedCheckpoint { start, has_corrupt } = start.map_err(unusable)?;
+    let LoadedCheckpoint { start, bytes, has_corrupt } = start.map_err(unusable)?;
     let missing_segment =
         RepairPlan::segment_before(&*disk).map_err(|error| unusable(DataDirError::List(error)))?;
     let every = config.checkpoint_entries;
     let schedule = CheckpointSchedule {
         disk: Arc::clone(&disk),
         interval_entries: every,
+        bytes_max: config.checkpoint_bytes_max,
         newest_index: start.index(),
+        newest_bytes: bytes,
+        has_size_limit: config.keep_bytes.is_some(),
         has_corrupt,
     };
     if pins.peers().next().is_some()

@@ -41,6 +41,7 @@ listen = \"{listen}\"   # UDP and TCP; the advertised address is {address}; `seq
 # congestion_control = \"cubic\"  # \"bbr\" is faster on long paths with random loss
 # connections_max = 1000    # maximum number of connected clients; administrators get 8 more
 # checkpoint_entries = 100000   # entries between checkpoints: the most that a restart replays
+# checkpoint_bytes_max = 536870912 # size of a checkpoint at which the broker rejects writes
 # keep_bytes = 107374182400 # trim the oldest records once the log is larger; by default all are kept
 # keep_hours = 720          # trim records that are older; by default all are kept
 # http = \"127.0.0.1:7480\"   # TCP: /metrics, /livez and /readyz for monitoring; unauthenticated

@@ -88,6 +88,7 @@ const MEMBERS: &[&str] = &[
     "stopped after removal",
     "announced a membership change",
     "wrote Append",
+    "wrote RelocateChanges",
     "wrote RelocateRecords",
     "wrote TrimTopic",
 ];
@@ -208,6 +209,7 @@ const SWARM: &[&str] = &[
     "wrote Retire",
     "wrote Resolve",
     "wrote ChangeTopic",
+    "wrote RelocateChanges",
     "wrote RelocateRecords",
     "wrote SplitExtent",
     "wrote TrimTopic",

@@ -14,7 +14,7 @@ use rand_chacha::{
     ChaCha8Rng,
     rand_core::{Rng, SeedableRng},
 };
-use sequor_protocol::{BrokerId, BrokerStatus};
+use sequor_protocol::{BrokerId, BrokerStatus, LogPinHolder};
 use sequor_state::{
     cluster::initial_state::{ClusterWideSettings, InitialClusterConfig, Member},
     cpu_cost::CostMeter,
@@ -26,6 +26,7 @@ use super::{
         machine::{ELECTION_TIMEOUT_US, MachineConfig, SimMachine, TIMELINE},
     },
     checks::{
+        disk_usage,
         flow_control::FlowControlChecker,
         invariants::{InvariantChecker, InvariantViolation, violated},
         response_checker::ResponseChecker,
@@ -539,11 +540,43 @@ impl SimWorld {
         let all_running = members.into_iter().all(|machine| machine.core.is_some() || machine.halted);
         all_running
             && self.losses.all_detected()
+            && !self.is_leader_reclaiming()
             && self.statuses().all(|status| status.applied == commit)
             && self.clients.iter().all(|client| client.is_done(end, newest, &self.recorder.topics))
     }
 
+    /// Returns the running members that write checkpoints. The others never free space.
+    fn checkpointing_members(&self) -> impl Iterator<Item = (&SimMachine, &BrokerCore)> {
+        let machines =
+            self.machines.iter().filter(|it| self.is_member(it.id) && it.checkpoint_interval.is_some());
+        machines.filter_map(|machine| Some((machine, machine.core.as_ref()?)))
+    }
+
+    fn is_leader_reclaiming(&self) -> bool {
+        self.checkpointing_members()
+            .any(|(_, core)| core.is_leader() && core.retention_status().is_reclaiming)
+    }
+
+    /// Checks the disks of the members. A follower may still wait for a checkpoint, and a transfer may hold the log.
+    fn check_disks(&self) -> Result<(), InvariantViolation> {
+        for (machine, core) in self.checkpointing_members() {
+            if machine.corruption().is_empty() {
+                disk_usage::check_transfer_source(core, machine.disk())?;
+            }
+            let status = core.retention_status();
+            let is_held = status
+                .pins
+                .iter()
+                .any(|pin| matches!(pin.holder, LogPinHolder::Snapshot(_) | LogPinHolder::Backup));
+            if !status.is_reclaiming && !is_held {
+                disk_usage::check_disk_bound(core, self.checker.archive())?;
+            }
+        }
+        Ok(())
+    }
+
     fn run_final_checks(mut self) -> Result<SimulationSummary, InvariantViolation> {
+        self.check_disks()?;
         self.check_removed()?;
         self.response_checker.check_responded(|stream| self.connections.broker_of(stream.0).is_some())?;
         let members = self.machines.iter().filter(|machine| {

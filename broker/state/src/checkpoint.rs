@@ -46,7 +46,7 @@ use crate::{
 const COUNTERS: u32 = 3;
 const PRODUCERS: u32 = 4;
 const SESSIONS: u32 = 5;
-/// The id of the key-value section. Ids 6 and 11 are used by the broker, in `core/applied_state/initial_state.rs`.
+/// The id of the key-value section. The broker uses the ids 6, 11 and 14, in `core/applied_state/initial_state.rs`.
 const KEYS: u32 = 7;
 const FENCES: u32 = 8;
 const ROLES: u32 = 9;

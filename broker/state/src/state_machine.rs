@@ -41,6 +41,9 @@ use crate::{
     topics::topic_table::TopicTable,
 };
 
+/// For how many milliseconds after a trim by a client the brokers write checkpoints without throttling them.
+const URGENT_RECLAIM_MS: u64 = 300_000;
+
 /// The replicated state after an entry of the log: producers, topics, sessions, keys, fences, groups and members. A
 /// clone is O(1).
 ///
@@ -80,8 +83,8 @@ pub struct StateMachine {
     /// Raft index of the last trim or value rewrite, which made old segments deletable. 0 if that entry is in the
     /// checkpoint that this broker started from.
     pub(crate) last_reclaim_index: Index,
-    /// Whether the last trim or rewrite asked for its disk space to be reclaimed immediately.
-    pub(crate) is_reclaim_urgent: bool,
+    /// Until this log time, a client may be waiting for the disk space of a trim.
+    pub(crate) urgent_reclaim_until_ms: u64,
     /// Raft index of the entry that is being applied, or was applied last.
     pub(crate) index: Index,
     /// The wall-clock time of that entry, in milliseconds since the Unix epoch. It is only recorded, never compared.
@@ -132,7 +135,7 @@ impl StateMachine {
             groups: ConsumerGroupTable::default(),
             idempotency_keys: IdempotencyKeys::default(),
             last_reclaim_index: 0,
-            is_reclaim_urgent: false,
+            urgent_reclaim_until_ms: 0,
             index: 0,
         }
     }
@@ -289,10 +292,16 @@ impl StateMachine {
         self.last_reclaim_index
     }
 
-    /// Returns whether the last trim or rewrite asked for its disk space to be reclaimed immediately.
+    /// Returns whether a recent trim asked for its disk space to be reclaimed immediately.
     #[must_use]
     pub fn is_reclaim_urgent(&self) -> bool {
-        self.is_reclaim_urgent
+        self.log_time_ms < self.urgent_reclaim_until_ms
+    }
+
+    /// Asks all brokers to free the disk space that they can, immediately.
+    pub(crate) fn request_urgent_reclaim(&mut self) {
+        self.last_reclaim_index = self.index;
+        self.urgent_reclaim_until_ms = self.log_time_ms.saturating_add(URGENT_RECLAIM_MS);
     }
 
     /// Returns the name and the last recorded status of each change data capture.
@@ -459,7 +468,7 @@ impl StateMachine {
             EntryEffect::Commit(done) => self.apply_commit(&done.op),
             EntryEffect::EndSession(done) => self.end_session(done.op.session),
             EntryEffect::RelocateValues(done) => done.op.request_reclaim(self),
-            EntryEffect::Retain(_) => {}
+            EntryEffect::Retain(_) | EntryEffect::RelocateChanges(_) => {}
             other => _ = self.apply(other)?,
         }
         Ok(())

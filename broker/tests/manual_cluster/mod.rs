@@ -28,7 +28,7 @@ use sequor_wal::{BrokerIdentity, RecoveredLog, WriteTask, disk::memory::MemoryDi
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub(crate) const TIMELINE: Timeline = Timeline([8; 16]);
 pub(crate) const TICK_US: u64 = 10_000;
-const HEARTBEAT_TICKS: u64 = 3;
+pub(crate) const HEARTBEAT_TICKS: u64 = 3;
 
 /// The cores of a cluster, and the messages and write tasks in flight.
 pub(crate) struct ManualCluster {

@@ -622,6 +622,9 @@ impl SegmentResourceKind {
     pub fn exhaustion_message(self) -> &'static str {
         match self {
             Self::Disk => "its disk is full",
+            Self::Checkpoint => {
+                "its state has reached `checkpoint_bytes_max`; trim the log, or delete keys and compact their history"
+            }
             Self::Files => "it has reached its open file limit; raise the limit (ulimit -n, LimitNOFILE=)",
             Self::Memory => {
                 "it has reached its memory mapping limit; raise the limit (ulimit -v, LimitAS=, vm.max_map_count)"

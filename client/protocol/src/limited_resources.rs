@@ -29,6 +29,8 @@ pub enum LimitedResourceKind {
     BulkDeletions,
     /// Topics.
     Topics,
+    /// The size of a broker's newest checkpoint.
+    CheckpointBytes,
 }
 
 impl LimitedResourceKind {
@@ -54,6 +56,10 @@ impl LimitedResourceKind {
                  removes a consumer group with its fence"
             }
             Self::Topics => "`sequor topic list` shows them, and `sequor topic delete` removes one",
+            Self::CheckpointBytes => {
+                "writes stop at the limit. `sequor trim` shortens the index of the log. `sequor kv del` and then \
+                 `sequor kv compact` remove keys"
+            }
             Self::IdempotencyKeys => "they expire shortly after their deadlines",
             Self::KeyBytes => {
                 "delete keys, or raise the client's `limit keys` quota with `sequor access grant`"
@@ -74,6 +80,7 @@ impl fmt::Display for LimitedResourceKind {
             Self::Names => "producer names",
             Self::Fences => "fenced scopes",
             Self::Topics => "topics",
+            Self::CheckpointBytes => "bytes in its checkpoint",
             Self::IdempotencyKeys => "idempotency keys",
             Self::KeyBytes => "bytes of keys and values",
             Self::BulkDeletions => "pending deletions of more than 1024 keys",

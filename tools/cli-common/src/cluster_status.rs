@@ -285,6 +285,7 @@ pub fn describe_resources(lacking: Option<SegmentResourceKind>) -> &'static str 
         None => "ok",
         Some(SegmentResourceKind::Disk) => "disk full",
         Some(SegmentResourceKind::Files) => "too few file descriptors",
+        Some(SegmentResourceKind::Checkpoint) => "state too large",
         Some(_) => "too little memory",
     }
 }

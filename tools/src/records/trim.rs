@@ -1,8 +1,7 @@
 //! `sequor trim`: deletes the oldest records, and waits until their disk space is free.
 //!
-//! A broker deletes a segment once neither of its two checkpoints needs it. A trim makes the brokers write those
-//! checkpoints immediately, but each checkpoint needs a new log entry. Every trim request creates an entry, so this
-//! command repeats the trim until no broker is waiting for one.
+//! After a trim, the brokers relocate what is still needed, write checkpoints and delete segments. This command polls
+//! them until they have finished, and then reports what pins the remaining segments.
 
 use std::{
     collections::BTreeMap,
@@ -22,16 +21,14 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     Client, ConsumerError, TrimResult, UnprocessedPolicy, UnprocessedRecords,
-    protocol::{BrokerCounters, Offset, SegmentRetentionReason, TrimRequest},
+    protocol::{BrokerCounters, LogPinHolder, Offset, RetentionStatus},
 };
 use tokio::time::sleep;
 
-use crate::admin::check;
+use crate::admin::check::{self, disk_space::describe_holder};
 
 /// Interval between polls of the brokers.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The trim is repeated after this long, in case a broker needs another entry for its checkpoint.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -104,7 +101,7 @@ pub(crate) async fn run(args: TrimArgs, global: &GlobalArgs) -> Result<(), CliEr
         output.line(&first.to_string());
         output.flush().await?;
         if !args.no_wait {
-            let brokers = wait_for_space(&client, first, deadline).await?;
+            let brokers = wait_for_space(&client, deadline).await?;
             brokers.iter().for_each(|(id, broker)| notice(&broker.describe_freed(*id, initial.get(id))));
         }
         Ok(())
@@ -136,12 +133,12 @@ fn describe_retained(
 }
 
 /// A broker's progress in freeing disk space.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct TrimProgress {
     commit: u64,
     applied: u64,
     removed_bytes: u64,
-    retention_reason: SegmentRetentionReason,
+    retention: RetentionStatus,
 }
 
 impl TrimProgress {
@@ -150,19 +147,15 @@ impl TrimProgress {
         // The counter restarts at 0 when the broker restarts.
         let removed_before = initial.map_or(0, |initial| initial.removed_bytes);
         let freed = self.removed_bytes.checked_sub(removed_before).unwrap_or(self.removed_bytes);
-        let freed = format!("broker {id} has freed {} MiB", freed >> 20);
-        match self.retention_reason {
-            SegmentRetentionReason::Readers => freed,
-            SegmentRetentionReason::Changes => {
-                freed
-                    + ". It retains older segments for key history: see `sequor kv retain`, `sequor kv compact`"
-            }
-            SegmentRetentionReason::Values => {
-                freed
-                    + ". It retains older segments because they store the values of keys, or records that topics keep"
-            }
-            SegmentRetentionReason::Checkpoints => freed + " so far, and continues in the background",
+        let mut text = format!("broker {id} has freed {} MiB", freed >> 20);
+        if self.retention.is_reclaiming {
+            return text + " so far, and continues in the background";
         }
+        for pin in self.retention.pins.iter().filter(|pin| pin.holder != LogPinHolder::Records) {
+            let (holder, advice) = describe_holder(pin.holder);
+            text += &format!(". It keeps {} MiB for {holder}: {advice}", pin.bytes >> 20);
+        }
+        text
     }
 }
 
@@ -175,47 +168,29 @@ async fn fetch_progress(client: &Client) -> Result<BTreeMap<u64, TrimProgress>, 
     );
     let to_progress = |row: &BrokerStatusRow| {
         let BrokerCounters { removed_bytes, .. } = row.counters?;
-        let kept_by = healths.get(&row.id)?.retention_reason;
-        Some((
-            row.id,
-            TrimProgress {
-                commit: row.commit?,
-                applied: row.applied?,
-                removed_bytes,
-                retention_reason: kept_by,
-            },
-        ))
+        let retention = healths.get(&row.id)?.retention.clone();
+        Some((row.id, TrimProgress { commit: row.commit?, applied: row.applied?, removed_bytes, retention }))
     };
     Ok(rows.iter().filter_map(to_progress).collect())
 }
 
 /// Waits until every reachable broker has deleted its unneeded segments, or until the deadline.
-async fn wait_for_space(
-    client: &Client,
-    first: Offset,
-    deadline: Instant,
-) -> Result<BTreeMap<u64, TrimProgress>, CliError> {
-    let (started, mut repeated, mut is_logged) = (Instant::now(), Instant::now(), false);
-    let mut commit_index = 0;
+async fn wait_for_space(client: &Client, deadline: Instant) -> Result<BTreeMap<u64, TrimProgress>, CliError> {
+    let started = Instant::now();
+    let mut is_logged = false;
+    // The commit index at a poll in which no broker was busy. A follower may still have lagged then.
+    let mut quiet_commit = None;
     loop {
         let brokers = fetch_progress(client).await?;
-        if commit_index == 0 {
-            commit_index = brokers.values().map(|broker| broker.commit).max().unwrap_or(0);
-        }
-        let is_pending = |broker: &TrimProgress| {
-            broker.applied < commit_index || broker.retention_reason == SegmentRetentionReason::Checkpoints
-        };
-        let waiting: Vec<_> =
-            brokers.iter().filter(|(_, broker)| is_pending(broker)).map(|(id, _)| id.to_string()).collect();
-        if waiting.is_empty() || Instant::now() >= deadline {
+        let is_quiet = brokers.values().all(|broker| !broker.retention.is_reclaiming);
+        let is_applied = |commit| brokers.values().all(|broker| broker.applied >= commit);
+        if is_quiet && quiet_commit.is_some_and(is_applied) || Instant::now() >= deadline {
             return Ok(brokers);
         }
+        quiet_commit =
+            quiet_commit.or(brokers.values().map(|broker| broker.commit).max()).filter(|_| is_quiet);
         if started.elapsed() >= NOTICE_DELAY && !std::mem::replace(&mut is_logged, true) {
-            notice(&format!("waiting for segments to be deleted on broker {}", waiting.join(", ")));
-        }
-        if repeated.elapsed() >= REPEAT_INTERVAL {
-            client.call(TrimRequest { before: first, reclaim_now: true }).await?;
-            repeated = Instant::now();
+            notice("waiting for the brokers to delete segments");
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -9,9 +9,12 @@ use std::{
 use bytes::Bytes;
 
 use super::SMALL_FILE_BYTES_MAX;
+use crate::format::checkpoint;
 
 /// The file that a process locks while it has the directory open. The file is empty and is never removed.
 pub(super) const LOCK: &str = "LOCK";
+/// The file that holds disk space for checkpoints: see `space_reserve.rs`.
+pub(super) const RESERVE: &str = "RESERVE";
 /// Suffix of a temporary file that will replace another file.
 pub(super) const TEMPORARY_SUFFIX: &str = ".new";
 
@@ -45,8 +48,8 @@ pub enum OpenDirError {
     },
 }
 
-/// Returns the names of all files in ascending order, excluding the lock and temporary files. Symlinks to files are
-/// included, because Kubernetes mounts the files of a secret that way.
+/// Returns the names of all files in ascending order, excluding the lock, the reserve and temporary files. Symlinks
+/// to files are included, because Kubernetes mounts the files of a secret that way.
 pub(super) fn list_files(directory: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -55,12 +58,24 @@ pub(super) fn list_files(directory: &Path) -> io::Result<Vec<String>> {
         let Some(name) = name.to_str() else { continue };
         let kind = entry.file_type()?;
         let is_file = kind.is_file() || (kind.is_symlink() && fs::metadata(entry.path())?.is_file());
-        if is_file && name != LOCK && !name.ends_with(TEMPORARY_SUFFIX) {
+        if is_file && name != LOCK && name != RESERVE && !name.ends_with(TEMPORARY_SUFFIX) {
             names.push(name.to_owned());
         }
     }
     names.sort_unstable();
     Ok(names)
+}
+
+/// Deletes the temporary checkpoint files that a crash has left. No later write would reuse their names.
+pub(super) fn remove_temporary_checkpoints(directory: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let is_temporary = |name: &str| name.contains(checkpoint::PREFIX) && name.ends_with(TEMPORARY_SUFFIX);
+        if entry.file_name().to_str().is_some_and(is_temporary) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Reads a small file into memory. Returns `None` if it does not exist.

@@ -33,6 +33,7 @@ use super::{
     fs_helpers::{self, LOCK, TEMPORARY_SUFFIX},
     resource_limits::RemainingOsResources,
     sector_size,
+    space_reserve::SpaceReserve,
 };
 use crate::IoPriority;
 
@@ -64,6 +65,7 @@ const CHUNKS_MAX: usize = 1024;
 /// A directory on a real file system, exclusively locked by this process.
 #[derive(Debug)]
 pub struct MmapDisk {
+    reserve: SpaceReserve,
     directory: Arc<Directory>,
 }
 
@@ -111,7 +113,11 @@ impl MmapDisk {
             }
         }
         let is_tmpfs = rustix::fs::fstatfs(&handle).is_ok_and(|system| system.f_type == TMPFS);
-        Ok(Self { directory: Arc::new(Directory { path, handle, is_tmpfs, _lock: lock }) })
+        fs_helpers::remove_temporary_checkpoints(&path).map_err(|source| failed("clean up", source))?;
+        Ok(Self {
+            reserve: SpaceReserve::new(&path),
+            directory: Arc::new(Directory { path, handle, is_tmpfs, _lock: lock }),
+        })
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -215,6 +221,33 @@ fn pause(chunk_duration: Duration, priority: &IoPriority) {
     }
 }
 
+/// Creates a file with this content, and syncs it.
+fn write_file(path: &Path, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()> {
+    let mut file = BufWriter::with_capacity(WRITE_BYTES, File::create(path)?);
+    // One large sync would delay the log's syncs, and so would many small ones, because each commits the file
+    // system's journal. So the data is flushed in parts, with pauses, before this thread waits for the final sync.
+    let (mut part, mut parts) = (0, 0);
+    for step in chunks.iter().flat_map(|chunk| chunk.chunks(WRITE_BYTES)) {
+        file.write_all(step)?;
+        part += step.len();
+        if part < PART_BYTES {
+            continue;
+        }
+        file.flush()?;
+        (part, parts) = (0, parts + 1);
+        if parts % PARTS_PER_SYNC == 0 {
+            file.get_ref().sync_data()?;
+        } else {
+            // `DontNeed` starts the writeback of dirty pages without waiting for it.
+            rustix::fs::fadvise(file.get_ref(), 0, None, Advice::DontNeed)?;
+        }
+        if !priority.is_high() {
+            thread::sleep(PART_PAUSE);
+        }
+    }
+    file.into_inner()?.sync_all()
+}
+
 impl Disk for MmapDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         self.sync_directory()?;
@@ -228,6 +261,9 @@ impl Disk for MmapDisk {
             Some((0, OsResource::Files)) if bytes >= FILL_BYTES as u64 => return Err(Errno::MFILE.into()),
             Some((0, _)) if bytes >= FILL_BYTES as u64 => return Err(Errno::NOMEM.into()),
             _ => {}
+        }
+        if bytes >= FILL_BYTES as u64 {
+            self.reserve.refill()?;
         }
         let path = self.path(name);
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
@@ -255,31 +291,17 @@ impl Disk for MmapDisk {
 
     fn replace_with(&self, name: &str, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()> {
         let temporary = self.path(&format!("{name}{TEMPORARY_SUFFIX}"));
-        let mut file = BufWriter::with_capacity(WRITE_BYTES, File::create(&temporary)?);
-        // One large sync would delay the log's syncs, and so would many small ones, because each commits the file
-        // system's journal. So the data is flushed in parts, with pauses, before this thread waits for the final sync.
-        let (mut part, mut parts) = (0, 0);
-        for step in chunks.iter().flat_map(|chunk| chunk.chunks(WRITE_BYTES)) {
-            file.write_all(step)?;
-            part += step.len();
-            if part < PART_BYTES {
-                continue;
-            }
-            file.flush()?;
-            (part, parts) = (0, parts + 1);
-            if parts % PARTS_PER_SYNC == 0 {
-                file.get_ref().sync_data()?;
-            } else {
-                // `DontNeed` starts the writeback of dirty pages without waiting for it.
-                rustix::fs::fadvise(file.get_ref(), 0, None, Advice::DontNeed)?;
-            }
-            if !priority.is_high() {
-                thread::sleep(PART_PAUSE);
-            }
-        }
-        file.into_inner()?.sync_all()?;
-        fs::rename(&temporary, self.path(name))?;
+        self.reserve.lend_if_full(|| {
+            let replaced = write_file(&temporary, chunks, priority)
+                .and_then(|()| fs::rename(&temporary, self.path(name)));
+            // A partial file would take the space that the next attempt needs.
+            replaced.inspect_err(|_| _ = fs::remove_file(&temporary))
+        })?;
         self.sync_directory()
+    }
+
+    fn reserve(&self, bytes: u64) -> io::Result<()> {
+        self.reserve.resize(bytes)
     }
 
     fn sector_bytes(&self) -> u32 {

@@ -16,6 +16,8 @@ pub mod read_only;
 pub mod resource_limits;
 #[cfg(feature = "mmap")]
 mod sector_size;
+#[cfg(feature = "mmap")]
+mod space_reserve;
 pub mod virtual_subdirectory;
 
 use std::{fmt::Debug, io, sync::Arc};
@@ -32,7 +34,7 @@ pub const SECTOR_BYTES_MAX: u32 = 64 << 10;
 #[cfg(any(test, feature = "memory", feature = "mmap"))]
 const PAGE_BYTES: usize = 4096;
 /// Maximum size in bytes of a file that [`Disk::read`] loads into memory.
-pub const SMALL_FILE_BYTES_MAX: u64 = 512 << 20;
+pub const SMALL_FILE_BYTES_MAX: u64 = 2 << 30;
 
 /// Linux error number for too many open files in this process. It has no [`io::ErrorKind`], and neither has `ENFILE`,
 /// the system-wide equivalent.
@@ -65,8 +67,8 @@ impl OsResource {
 
 /// A directory of files, used by one process at a time.
 pub trait Disk: Send + Sync + Debug {
-    /// Returns the names of all files in ascending order, excluding the lock file and temporary files. Syncs the
-    /// directory first, so that a later crash neither loses a listed file nor brings back a deleted one.
+    /// Returns the names of all files in ascending order, excluding the lock, the reserve and temporary files. Syncs
+    /// the directory first, so that a later crash neither loses a listed file nor brings back a deleted one.
     ///
     /// # Errors
     /// Returns an I/O error if the directory cannot be synced or read.
@@ -118,6 +120,15 @@ pub trait Disk: Send + Sync + Debug {
     /// # Errors
     /// Fails in the same cases as [`Self::replace`].
     fn replace_with(&self, name: &str, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()>;
+
+    /// Sets aside `bytes` bytes of disk space, in place of any earlier reserve. [`Self::replace`] can use that space on
+    /// a full disk, and [`Self::create`] cannot.
+    ///
+    /// # Errors
+    /// Returns `StorageFull` if the disk lacks the space, or any other file system error. The earlier reserve stays.
+    fn reserve(&self, _bytes: u64) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Returns the size in bytes of the disk's atomic write unit, as reported by the device. It is a power of two from
     /// [`SECTOR_BYTES_MIN`] to [`SECTOR_BYTES_MAX`].

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-const PREFIX: &str = "checkpoint-";
+pub(crate) const PREFIX: &str = "checkpoint-";
 
 /// Id of the section that holds the checkpoint's log position. No other section may have this id.
 const POSITION_SECTION: u32 = u32::MAX;
@@ -55,6 +55,12 @@ impl Checkpoint {
     #[must_use]
     pub fn position(&self) -> EntryId {
         EntryId { index: self.index, term: self.term, chain: self.chain }
+    }
+
+    /// Returns the total size of the sections in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.sections.iter().map(|section| section.len() as u64).sum()
     }
 
     /// Returns the content of the section `id`, if it exists.

@@ -37,7 +37,7 @@ const COPIED_BYTES_MAX: usize = 512;
 /// Maximum number of sections in one file.
 pub const SECTIONS_MAX: usize = 1024;
 /// Maximum file size in bytes, including the header and checksums.
-pub const FILE_BYTES_MAX: usize = 512 << 20;
+pub const FILE_BYTES_MAX: usize = 2 << 30;
 
 /// One numbered part of a sections file. The caller defines its meaning.
 #[derive(Clone, Debug)]

@@ -38,7 +38,8 @@ impl IoPriority {
         self.skips_zero_fill
     }
 
-    pub(crate) fn set_high(&self, is_high: bool) {
+    /// Raises or lowers the priority, also for a task that is running.
+    pub fn set_high(&self, is_high: bool) {
         self.is_high.store(is_high, Ordering::Relaxed);
     }
 

@@ -573,6 +573,14 @@ impl Log {
         self.spares.are_ready(1)
     }
 
+    /// Returns about how many more bytes fit into the active segment and the spare segments that are ready.
+    #[must_use]
+    pub fn preallocated_bytes(&self) -> u64 {
+        let active =
+            self.active.as_ref().map_or(0, |active| active.header.bytes.saturating_sub(active.position));
+        (active + self.spares.ready_bytes()).saturating_sub(self.tail_bytes() as u64)
+    }
+
     /// Returns the size in bytes of the entries that are held in memory because they are not durable yet.
     #[must_use]
     pub fn tail_bytes(&self) -> usize {

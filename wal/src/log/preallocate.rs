@@ -110,6 +110,11 @@ impl SpareSegmentPool {
         self.exhausted
     }
 
+    /// Returns the total size of the spare segments that are ready, in bytes.
+    pub(crate) fn ready_bytes(&self) -> u64 {
+        self.ready.iter().map(|spare| spare.header.bytes).sum()
+    }
+
     /// Returns whether at least `wanted` spare segments are ready.
     pub(crate) fn are_ready(&self, wanted: usize) -> bool {
         self.ready.len() >= wanted

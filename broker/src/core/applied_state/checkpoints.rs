@@ -1,13 +1,15 @@
-//! The driver's interface for writing checkpoints and deleting the log before them (`retention.rs`).
+//! The driver's interface for writing checkpoints and deleting the log before them (`log_pins.rs`).
 
-use sequor_protocol::TopicErasure;
+use sequor_protocol::{RetentionStatus, SegmentResourceKind, TopicErasure};
 use sequor_wal::{Checkpoint, DeleteSegmentsTask, Index};
 
-use super::{erasure, indexed_state_machine::AppliedView};
+use super::{erasure, indexed_state_machine::AppliedView, retention::is_reclaim_urgent};
 use crate::core::{
-    BrokerCore, CoreStartupState, HaltReason, LogRetentionBounds, RetentionPolicy, TransferId,
-    time::MonotonicTime,
+    BrokerCore, CoreStartupState, HaltReason, RetentionPolicy, StatePins, TransferId, time::MonotonicTime,
 };
+
+/// The holds of transfers keep nothing while the disk has less free space than this many segments.
+const FREE_SEGMENTS_MIN: u64 = 3;
 
 impl BrokerCore {
     /// Returns an immutable copy of the state as of [`BrokerCore::applied_index`]. It shares memory with the core.
@@ -16,7 +18,7 @@ impl BrokerCore {
     ///
     /// Returns [`HaltReason::Log`] if the last applied entry cannot be read from the log.
     pub fn freeze(&self) -> Result<CoreStartupState, HaltReason> {
-        self.state.freeze(self.log(), self.retention.next_log_start_bound())
+        self.state.freeze(self.log(), self.pins.newest().map_or(0, StatePins::first_needed_index))
     }
 
     /// Returns the checkpoint of the cluster's initial state, which every data directory starts with.
@@ -50,43 +52,77 @@ impl BrokerCore {
             && self.state.index() > newest
             && (self.state.index() - newest >= every
                 || self.is_checkpoint_awaited_by_peer(newest)
-                || newest < self.retention.wanted_checkpoint_index()
-                || self.needs_checkpoint_to_free_space())
+                || self.retention.wants_checkpoint())
     }
 
-    /// Returns whether a new checkpoint is urgently needed to delete old segments, because the disk is full or a client
-    /// has trimmed records and waits for the space.
+    /// Returns whether clients wait for disk space, because the disk is full or because one has trimmed records.
     #[must_use]
-    pub fn needs_checkpoint_to_free_space(&self) -> bool {
-        self.retention.needs_checkpoint_to_free_space(self.applied())
+    pub fn is_reclaim_urgent(&self) -> bool {
+        is_reclaim_urgent(self.applied())
     }
 
-    /// Rolls the active segment if it is old (`erasure.rs`), and requests the checkpoints that a quiet log needs.
-    pub(in crate::core) fn check_segment_ages(&mut self) {
+    /// Returns an estimate of the bytes that the entries since startup have added to the size of a checkpoint.
+    #[must_use]
+    pub fn state_growth_bytes(&self) -> u64 {
+        self.state.growth_bytes()
+    }
+
+    /// Sets the resource that further checkpoints would lack if the state grew. While there is one, this broker behaves
+    /// as if its disk were full, so that it can still write the checkpoints that a trim needs.
+    pub fn set_checkpoint_shortage(&mut self, now: MonotonicTime, shortage: Option<SegmentResourceKind>) {
+        self.replica.set_checkpoint_shortage(now, shortage);
+    }
+
+    /// Returns what keeps this broker's segments on its disk.
+    #[must_use]
+    pub fn retention_status(&self) -> RetentionStatus {
+        RetentionStatus {
+            pins: self.pins.report(self.applied()),
+            is_reclaiming: self.is_deleting_segments
+                || self.retention.is_reclaiming(self.applied())
+                || self.pins.deletable_before(self.log()).is_some(),
+            has_usable_checkpoint: self.pins.has_usable_checkpoint(self.log()),
+        }
+    }
+
+    /// Ends or suspends the holds of transfers that have expired, or for which the disk has no room.
+    pub(in crate::core) fn update_holds(&mut self, now: MonotonicTime) {
+        let free_bytes_min = FREE_SEGMENTS_MIN * self.log().settings().segment_bytes;
+        let is_low = self.host_stats.disk_space.is_some_and(|space| space.free < free_bytes_min);
+        self.pins.holds.update(now, is_low || self.replica.exhausted_resource().is_some());
+    }
+
+    /// Determines the next step that frees disk space, and rolls the active segment if it is old.
+    pub(in crate::core) fn plan_retention(&mut self) {
         let applied =
             AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
-        if self.retention.check_segment_ages(applied, self.settings.retention) {
+        if self.retention.plan(&self.pins, applied) {
             self.roll_segment();
         }
     }
 
     /// Estimates when the removed records of a topic leave this broker's disk. Returns `None` for an unknown topic.
     pub(in crate::core) fn estimate_erasure(&self, now: MonotonicTime, name: &str) -> Option<TopicErasure> {
-        let (topic, applied) = (self.state.machine().topics().get(name)?, self.applied());
-        let retention = (self.settings.retention, self.retention.is_blocked(applied));
-        Some(erasure::estimate(topic, applied, retention, self.replica.log_time_ms(now)))
+        let topic = self.state.machine().topics().get(name)?;
+        Some(erasure::estimate(
+            topic,
+            self.applied(),
+            self.settings.retention,
+            &self.pins,
+            self.replica.log_time_ms(now),
+        ))
     }
 
     /// Keeps the entries from `first_index` on for a transfer, as far as the log still has them. A further call moves
     /// the hold, and renews its lease of [`HOLD_LEASE_US`](crate::core::HOLD_LEASE_US). The broker still deletes held
     /// entries if they would double the size of its log, or if its disk is nearly full.
     pub fn hold_log(&mut self, now: MonotonicTime, transfer: TransferId, first_index: Index) {
-        self.holds.hold(now, transfer, first_index, self.replica.log(), self.settings.retention);
+        self.pins.holds.hold(now, transfer, first_index, self.replica.log(), self.settings.retention);
     }
 
     /// Ends the hold of a transfer, if it has one.
     pub fn release_log(&mut self, transfer: TransferId) {
-        self.holds.release(transfer);
+        self.pins.holds.release(transfer);
     }
 
     /// Starts a new segment with the next entry.
@@ -94,32 +130,34 @@ impl BrokerCore {
         self.replica.log_mut().roll_segment();
     }
 
-    /// Records that a checkpoint is durable. `needs` names the earliest log entries that it depends on. The log is
-    /// retained only for the last `CHECKPOINTS_KEPT` checkpoints.
-    ///
-    /// Returns a task that deletes the segments that are no longer needed, if there are any. Any thread can run it.
-    /// Pass its result to [`BrokerCore::handle_segments_removed`].
-    pub fn handle_checkpoint(&mut self, needs: LogRetentionBounds) -> Option<DeleteSegmentsTask> {
-        let applied =
-            AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
-        let older = self.retention.record_checkpoint(needs, applied, self.halt.is_some())?;
-        let needed = older.first_needed_index();
-        let first_kept = self.holds.pins(self.log(), needed).map(|(_, index)| index).fold(needed, Index::min);
-        let removal = self.replica.log_mut().drop_segments_before(first_kept)?;
-        self.retention.set_removing(true);
-        self.state.on_log_trimmed(self.replica.log().first_index(), older);
-        Some(removal)
+    /// Records that a checkpoint with these pins is durable. The log is retained for the last `CHECKPOINTS_KEPT` ones.
+    pub fn handle_checkpoint(&mut self, pins: StatePins) {
+        self.pins.record_checkpoint(pins, self.state.machine().log_time_ms());
+        self.retention.handle_checkpoint();
+        self.plan_retention();
+    }
+
+    /// Returns a task that deletes the segments that nothing pins, if there are any. Any thread can run it. Pass its
+    /// result to [`BrokerCore::handle_segments_removed`].
+    pub fn poll_segment_deletion(&mut self) -> Option<DeleteSegmentsTask> {
+        let first_kept = self.pins.deletable_before(self.log()).filter(|_| self.halt.is_none())?;
+        let checkpoint = self.pins.oldest()?.clone();
+        let deletion = self.replica.log_mut().drop_segments_before(first_kept)?;
+        self.is_deleting_segments = true;
+        self.state.on_log_trimmed(self.replica.log().first_index(), checkpoint);
+        Some(deletion)
     }
 
     /// Records that `segments` segment files were deleted from the start of the log.
     pub fn handle_segments_removed(&mut self, segments: u64) {
-        self.retention.set_removing(false);
+        self.is_deleting_segments = false;
         self.counters.removed_bytes += segments * self.log().settings().segment_bytes;
     }
 
     /// Stops relying on the existing checkpoints after one was found corrupt. No segment is deleted until there are
     /// `CHECKPOINTS_KEPT` new ones.
     pub fn invalidate_checkpoints(&mut self) {
-        self.retention.invalidate_checkpoints();
+        self.pins.invalidate_checkpoints();
+        self.retention.handle_checkpoint();
     }
 }

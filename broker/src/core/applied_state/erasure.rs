@@ -1,5 +1,5 @@
 //! When the bytes of removed records leave the disk: when a broker rolls its active segment by age, and how long it
-//! takes until a segment is deleted. `retention.rs` deletes segments.
+//! takes until a segment is deleted. `log_pins.rs` decides which segments stay.
 //!
 //! ```text
 //!   first record ── roll age ──► roll ── age limit ──► last record trimmed ── checkpoints, relocation ──► deleted
@@ -8,7 +8,7 @@
 use sequor_protocol::{Offset, TopicErasure};
 use sequor_state::topics::topic::Topic;
 
-use super::indexed_state_machine::AppliedView;
+use super::{indexed_state_machine::AppliedView, log_pins::LogPins};
 use crate::core::RetentionPolicy;
 
 pub(super) const HOUR_MS: u64 = 3_600_000;
@@ -16,8 +16,8 @@ pub(super) const HOUR_MS: u64 = 3_600_000;
 const ROLL_AGE_MS_MIN: u64 = HOUR_MS;
 /// With an age limit, a segment is rolled after that age divided by this.
 const SEGMENTS_PER_AGE_LIMIT: u64 = 4;
-/// An upper estimate for the time from the trim of a segment's last record to its deletion: an hour of key history, two
-/// checkpoints ten minutes apart, and two hourly checkpoints after a relocation.
+/// An upper estimate for the time from the trim of a segment's last record to its deletion. It leaves room for a
+/// large relocation, for throttled checkpoints, and for the hold of a transfer.
 const DELETION_DELAY_MS: u64 = 4 * HOUR_MS;
 
 fn roll_age_ms(age_limit_ms: u64) -> u64 {
@@ -30,18 +30,18 @@ pub(super) fn roll_time_ms(applied: AppliedView<'_>, policy: RetentionPolicy) ->
     let times = applied.state.record_times();
     let active =
         applied.log().segment_first_indexes().next_back().filter(|first| *first <= times.last_index())?;
-    let (first_readable, _) = applied.state.first_needed_now();
+    let first_readable = applied.state.reader_pins().records;
     let has_trimmed = applied.machine().first() > Offset(0) && first_readable > active;
     let age_ms = if has_trimmed { ROLL_AGE_MS_MIN } else { roll_age_ms(policy.age_ms?) };
     Some(times.time_ms_at(active)?.saturating_add(age_ms))
 }
 
-/// Estimates when this broker deletes the last segment with a removed record of `topic`. `is_blocked` tells whether too
-/// much is kept in the trimmed segments for a relocation.
+/// Estimates when this broker deletes the last segment with a removed record of `topic`.
 pub(super) fn estimate(
     topic: &Topic,
     applied: AppliedView<'_>,
-    (policy, is_blocked): (RetentionPolicy, bool),
+    policy: RetentionPolicy,
+    pins: &LogPins,
     log_time_ms: u64,
 ) -> TopicErasure {
     let (log, state) = (applied.log(), applied.state);
@@ -53,11 +53,11 @@ pub(super) fn estimate(
     let after = |time_ms: u64| {
         TopicErasure::Within(time_ms.saturating_sub(log_time_ms).saturating_add(DELETION_DELAY_MS))
     };
-    let (first_readable, _) = state.first_needed_now();
+    let first_readable = state.reader_pins().records;
     let end_index = next_segment.unwrap_or(state.index() + 1);
     let is_trimmed = first_readable >= end_index;
     match policy {
-        _ if is_trimmed && is_blocked => TopicErasure::Blocked,
+        _ if next_segment.is_some() && pins.is_blocked(applied, end_index) => TopicErasure::Blocked,
         // The active segment may get more records until it is rolled.
         RetentionPolicy { age_ms: Some(age_ms), .. } if !is_trimmed || next_segment.is_none() => {
             let last_write_ms = roll_ms.or_else(|| state.record_times().time_ms_at(end_index - 1));

@@ -15,9 +15,11 @@ use sequor_state::{
 use sequor_wal::{Entry, Index, Log, PrefetchTask, ReadBlockingPolicy, ReadError};
 
 use super::{
-    initial_state::{CoreStartupState, LogRetentionBounds, first_needed_indexes},
+    change_index::{ChangeIndex, ChangeLocation},
+    initial_state::CoreStartupState,
     record_times::RecordTimes,
-    sparse_index::{BYTES_PER_MARK, LogIndexes, MS_PER_MARK, RelocatedBytes, SparseIndex},
+    sparse_index::{BYTES_PER_MARK, ByteCounter, LogIndexes, MS_PER_MARK, SparseIndex},
+    state_pins::{ReaderPins, StatePins},
     value_reader::LogValueReader,
 };
 use crate::core::{HaltReason, replica::Replica};
@@ -28,6 +30,12 @@ const HASH_INTERVAL_ENTRIES: Index = 1000;
 /// Number of recent state hashes that the core keeps. The state of a follower that lags further behind cannot be
 /// compared.
 const HASHES_MAX: usize = 16;
+/// Estimated bytes that a key version, producer or session takes in a checkpoint, apart from its name.
+const ITEM_BYTES: usize = 48;
+/// Estimated bytes that a topic takes in a checkpoint.
+const TOPIC_BYTES: usize = 256;
+/// The indexes in a checkpoint take at most one byte for this many bytes of log.
+const LOG_BYTES_PER_INDEX_BYTE: usize = 1024;
 
 /// The applied state machine, with its applied index and its sparse indexes into the log.
 ///
@@ -39,9 +47,10 @@ pub(in crate::core) struct AppliedState {
     indexes: LogIndexes,
     /// The latest state hashes, each with its index.
     hashes: Vec<StateHash>,
-    /// The log requirements of the checkpoint that last allowed segments to be deleted. States older than that
-    /// checkpoint may need deleted entries.
-    trimmed_by: Option<LogRetentionBounds>,
+    /// The checkpoint that last allowed segments to be deleted. Older states may need deleted entries.
+    trimmed_by: Option<StatePins>,
+    /// An estimate of the bytes that the entries since startup have added to a checkpoint. It ignores what they freed.
+    growth_bytes: u64,
     /// The highest feature level that this broker supports.
     supported_level: u16,
 }
@@ -52,7 +61,15 @@ impl AppliedState {
         let index = start.index();
         let CoreStartupState { state: machine, mut indexes, .. } = start;
         indexes.trim_before(first);
-        Self { machine, index, indexes, hashes: Vec::new(), trimmed_by: None, supported_level: known_level }
+        Self {
+            machine,
+            index,
+            indexes,
+            hashes: Vec::new(),
+            trimmed_by: None,
+            growth_bytes: 0,
+            supported_level: known_level,
+        }
     }
 
     /// Returns the state machine.
@@ -73,8 +90,16 @@ impl AppliedState {
         &self.indexes.revisions
     }
 
-    pub(in crate::core) fn relocated_bytes(&self) -> &RelocatedBytes {
+    pub(in crate::core) fn relocated_bytes(&self) -> &ByteCounter {
         &self.indexes.relocated_bytes
+    }
+
+    pub(super) fn change_index(&self) -> &ChangeIndex {
+        &self.indexes.changes
+    }
+
+    pub(super) fn growth_bytes(&self) -> u64 {
+        self.growth_bytes
     }
 
     pub(super) fn record_times(&self) -> &RecordTimes {
@@ -108,14 +133,13 @@ impl AppliedState {
         })
     }
 
-    /// Returns the first indexes that record readers and watchers currently need: see [`first_needed_indexes`].
-    pub(super) fn first_needed_now(&self) -> (Index, Index) {
-        first_needed_indexes(&self.machine, &self.indexes, self.index + 1)
+    /// Returns the first entries that readers and watchers currently need.
+    pub(super) fn reader_pins(&self) -> ReaderPins {
+        ReaderPins::of(&self.machine, &self.indexes, self.index)
     }
 
-    /// Records that the log now starts at index `first`. `by` holds the requirements of the checkpoint that allowed the
-    /// earlier entries to be deleted.
-    pub(in crate::core) fn on_log_trimmed(&mut self, first: Index, by: LogRetentionBounds) {
+    /// Records that the log now starts at index `first`. `by` is the checkpoint that allowed the deletion.
+    pub(in crate::core) fn on_log_trimmed(&mut self, first: Index, by: StatePins) {
         self.trimmed_by = Some(by);
         self.indexes.trim_before(first);
     }
@@ -165,6 +189,7 @@ impl AppliedState {
             self.indexes.offsets.mark_next();
             self.indexes.revisions.mark_next();
         }
+        self.indexes.raise_floors(&self.machine, index);
         if !self.machine.begin_entry(index, log_time_ms, wall_ms) {
             return Err(HaltReason::LogTimeDecreased {
                 index,
@@ -172,7 +197,11 @@ impl AppliedState {
                 found: log_time_ms,
             });
         }
-        let (mut relocated_bytes, mut may_remove_records) = (0, false);
+        let topics = self.machine.topics().len();
+        let mut relocated_bytes = 0;
+        let mut change_bytes = 0;
+        let mut growth_bytes = bytes / LOG_BYTES_PER_INDEX_BYTE;
+        let mut may_remove_records = false;
         for effect in effects {
             let effect = effect.map_err(undecodable)?;
             let applied = match &keys {
@@ -181,16 +210,31 @@ impl AppliedState {
             };
             applied.map_err(|cause| HaltReason::Mismatch { index, cause })?;
             on_effect(&effect, &self.machine);
-            may_remove_records |= matches!(
-                effect,
-                EntryEffect::ChangeTopic(_) | EntryEffect::TrimTopic(_) | EntryEffect::SplitExtent(_)
-            );
-            relocated_bytes += match &effect {
-                EntryEffect::RelocateValues(done) => done.op.values.len(),
-                EntryEffect::RelocateRecords(done) => done.op.batches.len(),
-                _ => 0,
-            };
+            match &effect {
+                EntryEffect::ChangeTopic(_) | EntryEffect::TrimTopic(_) | EntryEffect::SplitExtent(_) => {
+                    may_remove_records = true;
+                }
+                EntryEffect::RelocateValues(_) | EntryEffect::RelocateRecords(_) => {
+                    relocated_bytes += effect.bytes();
+                }
+                EntryEffect::RelocateChanges(copy) => {
+                    relocated_bytes += effect.bytes();
+                    self.indexes.changes.record_copy(index, &copy.op, effect.bytes());
+                }
+                EntryEffect::OpenProducer(_) | EntryEffect::OpenSession(_) | EntryEffect::Annotate(_) => {
+                    growth_bytes += effect.bytes() + ITEM_BYTES;
+                }
+                _ => {}
+            }
+            if let Some(change) = effect.key_changes() {
+                let bytes = change.bytes();
+                change_bytes += bytes;
+                growth_bytes += bytes - change.values.len() + change.written.len() * ITEM_BYTES;
+            }
         }
+        growth_bytes += self.machine.topics().len().saturating_sub(topics) * TOPIC_BYTES;
+        self.growth_bytes += growth_bytes as u64;
+        self.indexes.changes.record_originals(index, change_bytes);
         self.indexes.relocated_bytes.record(index, relocated_bytes);
         if let Some(keys) = keys {
             self.machine.set_keys(keys);
@@ -236,7 +280,7 @@ impl<'a> AppliedView<'a> {
     /// Returns the first revision whose changes can be delivered to watchers from this log.
     pub(in crate::core) fn first_watchable_revision(self) -> Revision {
         let oldest = self.machine().kv().oldest();
-        match self.state.trimmed_by {
+        match &self.state.trimmed_by {
             Some(needs) => needs.oldest_revision.plus(1).max(oldest),
             // The log had already been trimmed when this broker started.
             None if self.log().first_index() > 1 => oldest.plus(1),
@@ -253,6 +297,15 @@ impl<'a> AppliedView<'a> {
             .min(self.first_watchable_revision())
     }
 
+    /// Returns where to look for the change of a revision, which no entry before `scan_index` made.
+    pub(in crate::core) fn locate_change(self, revision: Revision, scan_index: Index) -> ChangeLocation {
+        if let Some(index) = self.state.change_index().copy_of(revision) {
+            return ChangeLocation::Copy(index);
+        }
+        let marked = self.state.revision_index().index_lower_bound(revision.0);
+        ChangeLocation::Original(marked.max(scan_index).max(self.log().first_index()))
+    }
+
     /// Returns the offset of the first mark at or after the entry `index`, or else the end offset.
     pub(super) fn first_offset_from(self, index: Index) -> Offset {
         self.state.offset_index().first_number_from(index).map_or(self.machine().end(), Offset)
@@ -260,7 +313,7 @@ impl<'a> AppliedView<'a> {
 
     /// Returns whether entries that the state at `index` needs may have been deleted.
     pub(in crate::core) fn may_be_trimmed(self, index: Index) -> bool {
-        self.state.trimmed_by.is_some_and(|by| index < by.applied_index)
+        self.state.trimmed_by.as_ref().is_some_and(|by| index < by.applied_index)
     }
 
     pub(in crate::core) fn log(self) -> &'a Log {

@@ -2,18 +2,19 @@
 //!
 //! Before a cluster's first entry, a core starts from the cluster's initial state. Later it starts from a checkpoint
 //! that `BrokerCore::checkpoint` created. A checkpoint has the sections of the state machine
-//! (`sequor_state::checkpoint`) and two more:
+//! (`sequor_state::checkpoint`) and three more:
 //!
 //! ```text
 //! section          content (postcard)
 //! 6  indexes       sparse indexes into the log: by offset, by revision, of relocated bytes, and by time
 //! 11 log           Index: this broker's log starts at or before this entry, unless it has lost files
+//! 14 history       optional: the index of relocated key changes, and a lower bound on the entries with records
 //! ```
 //!
 //! A checkpoint also holds the log's table of old segments, so that startup need not read them. `load_newest` in
 //! `io/storage/checkpoints.rs` loads a checkpoint from disk.
 
-use sequor_protocol::{ClusterId, Revision};
+use sequor_protocol::ClusterId;
 use sequor_state::{
     checkpoint::StateDecodeError,
     cluster::initial_state::{InitialClusterConfig, InitialConfigError, decode_section, encode_section},
@@ -21,14 +22,14 @@ use sequor_state::{
 };
 use sequor_wal::{
     Checkpoint, CheckpointError, Disk, EntryId, FileSection, Index, IoPriority, Log, SegmentTable,
-    injected_bugs::is_injected,
 };
 use thiserror::Error;
 
-use super::sparse_index::LogIndexes;
+use super::{sparse_index::LogIndexes, state_pins::StatePins};
 
 const SPARSE_INDEXES_SECTION: u32 = 6;
 const LOG_START_SECTION: u32 = 11;
+const HISTORY_SECTION: u32 = 14;
 
 /// A state machine with its log position and indexes, from which a core can start.
 #[derive(Clone, Debug)]
@@ -56,48 +57,6 @@ pub enum SaveCheckpointError {
     State(#[from] StateDecodeError),
 }
 
-/// The earliest log entries that a state depends on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogRetentionBounds {
-    /// The index of the last entry that the state includes.
-    pub applied_index: Index,
-    /// The first index that readers and watchers need.
-    pub readers_first_index: Index,
-    /// The index of the entry with the oldest retained value, or the oldest records of a topic. At most `state + 1`.
-    pub oldest_value_index: Index,
-    /// Total size in bytes of the live values and of the topics' records stored before `readers_first_index`.
-    pub old_value_bytes: u64,
-    /// Watchers can read the changes after this revision from the log.
-    pub oldest_revision: Revision,
-}
-
-impl LogRetentionBounds {
-    /// Returns the first log index that must be retained: for the state's values, for readers, or to restart from this
-    /// state.
-    #[must_use]
-    pub fn first_needed_index(&self) -> Index {
-        self.readers_first_index.min(self.oldest_value_index)
-    }
-}
-
-/// Returns two lower bounds: on the first Raft index that record readers need, and on the first that watchers need.
-/// `next` is the applied index plus one.
-pub(super) fn first_needed_indexes(
-    state: &StateMachine,
-    indexes: &LogIndexes,
-    next: Index,
-) -> (Index, Index) {
-    let records = match state.first() < state.end() {
-        true => indexes.offsets.index_lower_bound(state.first().0),
-        false => next,
-    };
-    let changes = match state.kv().oldest() < state.kv().revision() {
-        true => indexes.revisions.index_lower_bound(state.kv().oldest().0 + 1),
-        false => next,
-    };
-    (records, changes)
-}
-
 impl CoreStartupState {
     /// Returns the state before a cluster's first entry.
     #[must_use]
@@ -121,15 +80,20 @@ impl CoreStartupState {
     /// Returns a [`StateDecodeError`] if a section is missing, unknown, malformed or from a newer version, or if the
     /// state does not match its hash.
     pub fn from_checkpoint(checkpoint: &Checkpoint) -> Result<Self, StateDecodeError> {
-        let others = [SPARSE_INDEXES_SECTION, LOG_START_SECTION, SegmentTable::SECTION];
+        let others = [SPARSE_INDEXES_SECTION, LOG_START_SECTION, HISTORY_SECTION, SegmentTable::SECTION];
         let sections = checkpoint.sections.iter().filter(|section| !others.contains(&section.id));
         let state = StateMachine::decode(sections.map(|section| (section.id, section.content())))?;
-        let indexes = match checkpoint.section(SPARSE_INDEXES_SECTION) {
+        let mut indexes = match checkpoint.section(SPARSE_INDEXES_SECTION) {
             Some(content) => decode_section(SPARSE_INDEXES_SECTION, &content)?,
             None if checkpoint.index == 0 => LogIndexes::default(),
             None => return Err(InitialConfigError::Missing { id: SPARSE_INDEXES_SECTION }.into()),
         };
+        if let Some(content) = checkpoint.section(HISTORY_SECTION) {
+            (indexes.changes, indexes.records_floor) = decode_section(HISTORY_SECTION, &content)?;
+        }
         let segments = SegmentTable::read(checkpoint);
+        // The state needs nothing from before the log of the broker that wrote it, even if it has no mark that says so.
+        indexes.trim_before(segments.as_ref().map_or(0, |table| table.start().index + 1));
         let begins_by = checkpoint
             .section(LOG_START_SECTION)
             .map_or(Ok(Index::MAX), |content| decode_section(LOG_START_SECTION, &content))?;
@@ -144,29 +108,8 @@ impl CoreStartupState {
 
     /// Returns the earliest log entries that this state depends on. Scans every key and every topic.
     #[must_use]
-    pub fn log_requirements(&self) -> LogRetentionBounds {
-        let (kv, next) = (self.state.kv(), self.index() + 1);
-        let (records, changes) = first_needed_indexes(&self.state, &self.indexes, next);
-        let readers = records.min(changes);
-        let (mut values, mut old_value_bytes) = (next, 0);
-        let (live, past) = kv.value_locations();
-        for location in live {
-            values = values.min(location.index);
-            old_value_bytes += if location.index < readers { u64::from(location.bytes) } else { 0 };
-        }
-        let topics = self.state.topics().iter_from("").filter(|_| !is_injected("topics-not-retained"));
-        for extent in topics.flat_map(|(_, topic)| topic.extents_from(topic.first())) {
-            values = values.min(extent.first_index);
-            old_value_bytes += if extent.first_index < readers { extent.bytes() } else { 0 };
-        }
-        let values = past.map(|location| location.index).fold(values, Index::min);
-        LogRetentionBounds {
-            applied_index: self.index(),
-            readers_first_index: readers,
-            oldest_value_index: values,
-            old_value_bytes,
-            oldest_revision: kv.oldest(),
-        }
+    pub fn log_requirements(&self) -> StatePins {
+        StatePins::of(&self.state, &self.indexes, self.index())
     }
 
     /// Writes the state as a checkpoint, and verifies it by reading it back as startup would. Returns the state's log
@@ -175,7 +118,7 @@ impl CoreStartupState {
     ///
     /// # Errors
     ///
-    /// - [`SaveCheckpointError::File`] if the disk fails, or if the checkpoint would exceed 512 MiB.
+    /// - [`SaveCheckpointError::File`] if the disk fails, or if the checkpoint would exceed 2 GiB.
     /// - [`SaveCheckpointError::Missing`] if another process deletes the file before it is read back.
     /// - [`SaveCheckpointError::State`] if no broker could start from the checkpoint, which indicates a bug. The file
     ///   is then deleted.
@@ -183,11 +126,11 @@ impl CoreStartupState {
         &self,
         disk: &dyn Disk,
         priority: &IoPriority,
-    ) -> Result<(LogRetentionBounds, u64), SaveCheckpointError> {
+    ) -> Result<(StatePins, u64), SaveCheckpointError> {
         let requirements = self.log_requirements();
         let checkpoint = self.checkpoint_with(&requirements);
         checkpoint.save(disk, priority)?;
-        let bytes = checkpoint.sections.iter().map(|section| section.len() as u64).sum();
+        let bytes = checkpoint.bytes();
         drop(checkpoint);
         let written = Checkpoint::load(disk, self.index())?.ok_or(SaveCheckpointError::Missing)?;
         if let Err(error) = Self::from_checkpoint(&written) {
@@ -203,9 +146,11 @@ impl CoreStartupState {
         self.checkpoint_with(&self.log_requirements())
     }
 
-    fn checkpoint_with(&self, requirements: &LogRetentionBounds) -> Checkpoint {
+    fn checkpoint_with(&self, requirements: &StatePins) -> Checkpoint {
         let mut sections = self.state.encode();
         sections.push(FileSection::new(SPARSE_INDEXES_SECTION, encode_section(&self.indexes)));
+        let history = (&self.indexes.changes, self.indexes.records_floor);
+        sections.push(FileSection::new(HISTORY_SECTION, encode_section(&history)));
         let begins = self.segments.as_ref().map_or(0, |table| table.start().index + 1);
         sections.push(FileSection::new(
             LOG_START_SECTION,

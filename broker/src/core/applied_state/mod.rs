@@ -1,11 +1,14 @@
 //! The applied state and its indexes into the log: checkpoints, retention, snapshots, imports and restores.
 
 pub(super) mod chain_reader;
+pub(super) mod change_index;
 mod checkpoints;
 mod erasure;
+mod history_relocation;
 pub(super) mod indexed_state_machine;
 pub(super) mod initial_state;
 pub mod kv_import;
+pub(super) mod log_pins;
 pub(super) mod outgoing_snapshots;
 mod record_times;
 mod relocation;
@@ -15,6 +18,7 @@ pub(super) mod retention;
 pub mod snapshot;
 mod snapshot_receiver;
 pub(super) mod sparse_index;
+pub(super) mod state_pins;
 pub(super) mod topic_trimmer;
 pub(super) mod transfer_holds;
 pub(super) mod value_reader;

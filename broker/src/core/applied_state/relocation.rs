@@ -1,40 +1,48 @@
 //! A relocation: the leader copies what the state still needs from the oldest segments to the end of the log, in
-//! slices. It copies the values of keys first, and then the records that topics keep. `retention.rs` decides when.
+//! slices. `log_pins.rs` decides when. It has three phases:
+//!
+//! 1. the changes after the oldest readable revision, with their values (`history_relocation.rs`);
+//! 2. the values that the keys had at that revision;
+//! 3. the records that topics keep.
+//!
+//! A last entry then tells all brokers that new checkpoints will free the segments.
 
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use sequor_protocol::Offset;
 use sequor_state::{
-    keys::kv::version_encoding::{StoredValueRef, ValueReader as _},
+    keys::kv::version_encoding::ValueReader as _,
     ops::{Operation, RelocateRecords, RelocateValues, RelocatedKey},
     state_machine::StateMachine,
 };
 use sequor_wal::{Index, PrefetchTask, ReadError};
 
-use super::{chain_reader::ChainReader, indexed_state_machine::AppliedView};
-use crate::core::reads::DiskReadRetries;
+use super::{
+    chain_reader::ChainReader,
+    history_relocation::{HistoryScan, HistoryStep},
+    indexed_state_machine::AppliedView,
+};
+use crate::core::{HaltReason, reads::DiskReadRetries};
 
 /// Maximum number of keys, topics and extents that the leader scans for one slice.
-const ITEMS_PER_SLICE: usize = 1024;
-/// Maximum size of a slice in bytes, unless its only value or extent is larger. Ensures that it fits into an entry.
-const SLICE_BYTES: usize = 128 << 10;
+pub(super) const ITEMS_PER_SLICE: usize = 1024;
 
 /// A relocation in progress.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct Relocation {
     /// Everything that is stored before this index is relocated.
-    pub(super) end_index: Index,
+    end_index: Index,
     next: Cursor,
-    /// Whether the next slice is being read from disk.
-    pub(super) is_reading_disk: bool,
 }
 
 /// The first item that has not been scanned yet.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 enum Cursor {
+    Change(HistoryScan),
     Key(Bytes, DiskReadRetries),
     Extent(Arc<str>, Offset, ChainReader),
+    LastEntry,
     Done,
 }
 
@@ -43,28 +51,52 @@ pub(super) type Slice = (Vec<Operation>, Vec<PrefetchTask>);
 
 impl Relocation {
     pub(super) fn new(end_index: Index) -> Self {
-        Self {
-            end_index,
-            next: Cursor::Key(Bytes::new(), DiskReadRetries::default()),
-            is_reading_disk: false,
-        }
+        Self { end_index, next: Cursor::Change(HistoryScan::default()) }
     }
 
     pub(super) fn is_done(&self) -> bool {
         matches!(self.next, Cursor::Done)
     }
 
-    /// Returns the next slice for the speculative state `head`.
+    /// Returns the next slice for the speculative state `head`. It has at most `bytes_max` bytes, unless its only
+    /// change, value or extent is larger.
     pub(super) fn next_slice(
         &mut self,
         applied: AppliedView<'_>,
         head: &StateMachine,
-    ) -> Result<Slice, ReadError> {
-        match std::mem::replace(&mut self.next, Cursor::Done) {
-            Cursor::Key(from, retries) => self.next_values(applied, head, from, retries),
-            Cursor::Extent(name, from, reader) => self.next_records(applied, head, (&name, from), reader),
-            Cursor::Done => Ok(Slice::default()),
-        }
+        bytes_max: usize,
+    ) -> Result<Slice, HaltReason> {
+        Ok(match std::mem::replace(&mut self.next, Cursor::LastEntry) {
+            Cursor::Change(scan) => self.next_changes(applied, head, scan, bytes_max)?,
+            Cursor::Key(from, retries) => self.next_values(applied, head, from, retries, bytes_max)?,
+            Cursor::Extent(name, from, reader) => {
+                self.next_records(applied, head, (&name, from), reader, bytes_max)?
+            }
+            Cursor::LastEntry | Cursor::Done => {
+                self.next = Cursor::Done;
+                (vec![Operation::RelocateValues(RelocateValues::empty(true))], Vec::new())
+            }
+        })
+    }
+
+    fn next_changes(
+        &mut self,
+        applied: AppliedView<'_>,
+        head: &StateMachine,
+        mut scan: HistoryScan,
+        bytes_max: usize,
+    ) -> Result<Slice, HaltReason> {
+        let step = scan.step(applied, head.kv().oldest(), self.end_index, bytes_max)?;
+        self.next = match step {
+            HistoryStep::Finished(_) => Cursor::Key(Bytes::new(), DiskReadRetries::default()),
+            HistoryStep::Paused(_) | HistoryStep::Copied(_) => Cursor::Change(scan),
+        };
+        Ok(match step {
+            HistoryStep::Paused(fetch) => (Vec::new(), Vec::from_iter(fetch)),
+            HistoryStep::Copied(copy) | HistoryStep::Finished(copy) => {
+                (vec![Operation::RelocateChanges(copy)], Vec::new())
+            }
+        })
     }
 
     fn next_values(
@@ -73,26 +105,27 @@ impl Relocation {
         head: &StateMachine,
         from: Bytes,
         retries: DiskReadRetries,
+        bytes_max: usize,
     ) -> Result<Slice, ReadError> {
         let values = applied.value_reader(retries.blocking_policy());
-        let (mut keys, mut data, mut next) = (Vec::new(), BytesMut::new(), None);
-        let mut keys_bytes = 0;
-        for (scanned, (key, version)) in head.kv().iter_live_from(&from).enumerate() {
+        let mut keys = Vec::new();
+        let mut data = BytesMut::new();
+        let mut next = None;
+        let mut bytes = 0;
+        for (scanned, (key, version)) in head.kv().iter_oldest_from(from.clone()).enumerate() {
             if scanned == ITEMS_PER_SLICE {
                 next = Some(key);
                 break;
             }
-            let StoredValueRef::InLog(location) = version.value else { continue };
-            if !data.is_empty() && keys_bytes + data.len() + key.len() + location.bytes as usize > SLICE_BYTES
-            {
+            let Some(version) = version else { continue };
+            let Some(location) = version.location().filter(|it| it.index < self.end_index) else { continue };
+            bytes += key.len() + location.bytes as usize;
+            if !keys.is_empty() && bytes > bytes_max {
                 next = Some(key);
                 break;
             }
-            if location.index < self.end_index
-                // Ignoring a read error here is safe, because `values` records it.
-                && let Ok(value) = values.value(location)
-            {
-                keys_bytes += key.len();
+            // Ignoring a read error here is safe, because `values` records it.
+            if let Ok(value) = values.value(location) {
                 keys.push(RelocatedKey { key, modified: version.modified, bytes: location.bytes });
                 data.extend_from_slice(&value);
             }
@@ -104,7 +137,7 @@ impl Relocation {
         }
         self.next = match next {
             Some(next) => Cursor::Key(next, DiskReadRetries::default()),
-            None if head.topics().is_empty() => Cursor::Done,
+            None if head.topics().is_empty() => Cursor::LastEntry,
             None => Cursor::Extent(Arc::default(), Offset(0), ChainReader::default()),
         };
         let relocate = RelocateValues { keys, frees_space: false, values: data.freeze(), values_at: 0 };
@@ -120,9 +153,9 @@ impl Relocation {
         head: &StateMachine,
         (from_name, from): (&str, Offset),
         mut reader: ChainReader,
+        bytes_max: usize,
     ) -> Result<Slice, ReadError> {
         let (mut operations, mut bytes, mut scanned) = (Vec::new(), 0, 0);
-        let bytes_max = SLICE_BYTES.min(applied.log().settings().entry_data_bytes_max() / 2);
         for (name, topic) in head.topics().iter_from(from_name) {
             let from = if **name == *from_name { from } else { Offset(0) };
             scanned += 1;

@@ -15,7 +15,7 @@ use sequor_state::{
 };
 use sequor_wal::{Entry, EntryId, Log, SegmentTable};
 
-use super::{indexed_state_machine::AppliedState, sparse_index::SparseIndex};
+use super::{change_index::ChangeIndex, indexed_state_machine::AppliedState, sparse_index::SparseIndex};
 use crate::core::{CoreStartupState, HaltReason};
 
 /// Truncates an entry before the record at offset `until`. Returns the remaining entry (`None` if nothing remains), and
@@ -137,6 +137,7 @@ impl CoreStartupState {
         // belong to the old cluster.
         self.indexes.offsets.mark_next();
         self.indexes.revisions = SparseIndex::default();
+        self.indexes.changes = ChangeIndex::default();
         Ok(self)
     }
 }

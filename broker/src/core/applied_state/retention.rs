@@ -1,352 +1,302 @@
-//! Retention: which part of the log a broker still needs, and how it frees the rest.
+//! Retention: when a broker takes the steps that free disk space. `log_pins.rs` decides which steps are useful.
 //!
-//! | purpose | first log entry needed |
-//! |---|---|
-//! | reading records | the entry with the first readable offset |
-//! | watching keys | the entry with the first change after the oldest readable revision |
-//! | the values of keys | the entry with the oldest value |
-//! | the records that topics keep | the entry with the oldest extent |
-//! | the next startup | the entry after the *older* of the two latest checkpoints |
+//! Every broker requests checkpoints, and rolls its active segment by age. The leader also proposes three kinds of
+//! entries:
 //!
-//! Each checkpoint records the first entry that its state needs ([`LogRetentionBounds`]). A later state never needs an
-//! earlier entry, because a change refers only to entries that are already needed and to new ones. A broker can
-//! therefore delete whatever the older checkpoint does not need.
-//!
-//! A few old values or records could pin a large part of the log. If they make up less than half of its oldest part,
-//! the leader *relocates* them: it rewrites them to the end of the log (`relocation.rs`). This is a form of log
-//! compaction.
-//!
-//! Only relocations and trims are replicated; each broker deletes segments independently, possibly at different
-//! times. `BrokerCore::handle_checkpoint` selects the segments and returns a `DeleteSegmentsTask`, which another thread
-//! runs (`io/storage/checkpoints.rs`). Nothing else deletes a log file while the broker is serving. At startup, it may
-//! replace a log that is corrupt or too far behind (`io/storage/repair.rs`).
+//! - trims, as the [`RetentionPolicy`] requires;
+//! - relocations (`relocation.rs`), which are a form of log compaction;
+//! - no-op entries in an idle log, because each checkpoint needs a new entry. The leader does not know which followers
+//!   wait for one, so it writes them with exponential backoff.
 
-use std::collections::VecDeque;
-
-use sequor_protocol::{Offset, SegmentRetentionReason, TrimRequest};
+use sequor_protocol::{KeyRange, Offset, RetainRequest, Revision, SegmentResourceKind, TrimRequest};
 use sequor_state::{
-    ops::{Operation, RelocateValues},
+    keys::kv::{KeyWrite, KvView},
+    ops::{Commit, Operation, RelocateValues},
     state_machine::StateMachine,
 };
-use sequor_wal::{Index, ReadError};
+use sequor_wal::{Index, injected_bugs::is_injected};
 
 use super::{
-    erasure::{HOUR_MS, roll_time_ms},
+    erasure::roll_time_ms,
     indexed_state_machine::AppliedView,
-    initial_state::LogRetentionBounds,
+    log_pins::LogPins,
     relocation::Relocation,
     sparse_index::{BYTES_PER_MARK, MS_PER_MARK},
 };
 use crate::core::{
-    RetentionPolicy,
+    HaltReason, RetentionPolicy,
     reads::{DiskReadWaiter, ReadService},
     time::MonotonicTime,
 };
 
-/// Number of checkpoints that are kept usable for startup.
-pub const CHECKPOINTS_KEPT: usize = 2;
-/// Interval between two slices of a relocation, in microseconds.
+/// Interval between two slices of a throttled relocation, in microseconds.
 const SLICE_INTERVAL_US: u64 = 10_000;
-const RETENTION_CHECK_INTERVAL_US: u64 = 1_000_000;
+/// Size of a slice in bytes. An unthrottled relocation writes slices of four times this size.
+const SLICE_BYTES: usize = 128 << 10;
+/// The leader checks the retention policy after this many microseconds, or after [`TRIM_CHECK_BYTES`] of log.
+const TRIM_CHECK_INTERVAL_US: u64 = 1_000_000;
+const TRIM_CHECK_BYTES: u64 = 4 << 20;
+/// The first interval between no-op entries, in milliseconds.
+const NO_OP_BACKOFF_MS_MIN: u64 = 100;
 
-/// Tracks this broker's checkpoints, and the progress of value relocation and segment deletion.
+/// What the next step depends on, apart from the checkpoints. The pins are evaluated again only when this changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct PlanInputs {
+    reclaim_index: Index,
+    active_segment: Option<Index>,
+    oldest_revision: Revision,
+    log_time_s: u64,
+    is_full: bool,
+    has_spare: bool,
+    leader_term: Option<u64>,
+}
+
+/// Schedules the checkpoints, trims and relocations that free disk space.
 #[derive(Debug, Default)]
-pub(in crate::core) struct RetentionTracker {
-    /// The log requirements of the latest checkpoints, oldest first.
-    checkpoints: VecDeque<LogRetentionBounds>,
+pub(in crate::core) struct RetentionScheduler {
+    policy: RetentionPolicy,
+    inputs: Option<PlanInputs>,
+    has_new_checkpoint: bool,
+    wants_checkpoint: bool,
+    /// The log time at which the backoff of the no-op entries began, in milliseconds.
+    no_op_start_ms: Option<u64>,
     relocation: Option<Relocation>,
-    /// Whether the relocation is urgent, because the disk is full or a client waits for the space.
-    is_relocation_urgent: bool,
-    /// The index of the entry that asks all brokers to checkpoint after an urgent relocation.
-    checkpoint_request_index: Index,
-    /// Whether segments are being deleted.
-    is_removing: bool,
-    /// The index up to which old values were last relocated.
-    relocated_to: Index,
-    /// The log time of the entry at which [`RetentionTracker::check_segment_ages`] last ran.
-    ages_checked_ms: u64,
-    /// A checkpoint at or after this index would help to delete the oldest segment.
-    wanted_checkpoint_index: Index,
+    /// The log's first offset when the relocation began. A relocation that falls behind the trims is not throttled.
+    relocation_first_offset: Offset,
+    is_reading_disk: bool,
+    /// The index of the last slice that this leader has proposed.
+    slice_index: Index,
     next_slice_at: MonotonicTime,
-    next_retention_check_at: MonotonicTime,
+    next_trim_check_at: MonotonicTime,
+    next_trim_check_bytes: u64,
 }
 
-/// A saved copy of the relocation progress, for rolling back.
-#[derive(Debug)]
-pub(in crate::core) struct RelocationProgress {
-    relocation: Option<Relocation>,
-    is_relocation_urgent: bool,
-    relocated_to: Index,
-}
-
-impl RetentionTracker {
-    pub(in crate::core) fn progress(&self) -> RelocationProgress {
-        let Self { is_relocation_urgent, relocated_to, .. } = *self;
-        RelocationProgress { relocation: self.relocation.clone(), is_relocation_urgent, relocated_to }
+impl RetentionScheduler {
+    pub(in crate::core) fn new(policy: RetentionPolicy) -> Self {
+        Self { policy, ..Self::default() }
     }
 
-    /// Rolls the relocation back to `progress`, because the operations generated since then were not proposed.
-    pub(in crate::core) fn roll_back_to(&mut self, progress: RelocationProgress) {
-        RelocationProgress {
-            relocation: self.relocation,
-            is_relocation_urgent: self.is_relocation_urgent,
-            relocated_to: self.relocated_to,
-        } = progress;
+    /// Returns whether a new checkpoint is the next step.
+    pub(super) fn wants_checkpoint(&self) -> bool {
+        self.wants_checkpoint
     }
 
-    /// Returns an upper bound for the log's first index after the next checkpoint: earlier entries may then be deleted.
-    pub(in crate::core) fn next_log_start_bound(&self) -> Index {
-        self.checkpoints.back().map_or(0, LogRetentionBounds::first_needed_index)
+    /// Returns whether a checkpoint or a relocation is still to come.
+    pub(super) fn is_reclaiming(&self, applied: AppliedView<'_>) -> bool {
+        self.wants_checkpoint || self.relocation.is_some() || applied.state.index() < self.slice_index
     }
 
-    /// Returns whether space is urgently needed, and only new checkpoints can free it.
-    pub(super) fn needs_checkpoint_to_free_space(&self, applied: AppliedView<'_>) -> bool {
-        let (is_disk_full, is_wanted) =
-            (applied.replica.exhausted_resource().is_some(), applied.machine().is_reclaim_urgent());
-        let Some(second) = second_segment_first_index(applied).filter(|_| is_disk_full || is_wanted) else {
-            return false;
+    /// Makes the next [`RetentionScheduler::plan`] evaluate the pins, because the checkpoints have changed.
+    pub(super) fn handle_checkpoint(&mut self) {
+        self.has_new_checkpoint = true;
+    }
+
+    /// Determines the next step. Returns whether the active segment is to be rolled (`erasure.rs`).
+    pub(super) fn plan(&mut self, pins: &LogPins, applied: AppliedView<'_>) -> bool {
+        let state = applied.machine();
+        let inputs = PlanInputs {
+            reclaim_index: state.last_reclaim_index(),
+            active_segment: applied.log().segment_first_indexes().next_back(),
+            oldest_revision: state.kv().oldest(),
+            log_time_s: state.log_time_ms() / 1000,
+            is_full: applied.replica.exhausted_resource().is_some(),
+            has_spare: applied.log().has_spare(),
+            leader_term: applied.replica.is_leader().then(|| applied.replica.term()),
         };
-        let (records, changes) = applied.state.first_needed_now();
-        let readers = records.min(changes);
-        let checkpoints = &self.checkpoints;
-        let is_behind = |needs: &LogRetentionBounds| {
-            is_wanted && needs.applied_index < applied.machine().last_reclaim_index()
-                || is_disk_full && needs.readers_first_index < readers
-        };
-        readers >= second && (checkpoints.len() < CHECKPOINTS_KEPT || checkpoints.iter().any(is_behind))
-    }
-
-    /// Returns what prevents the oldest segment from being deleted.
-    pub(in crate::core) fn retention_reason(&self, applied: AppliedView<'_>) -> SegmentRetentionReason {
-        let is_under_way = self.is_removing
-            || applied.replica.is_leader() && (self.relocation.is_some() || self.is_relocation_urgent)
-            || applied.state.index() < self.checkpoint_request_index
-            || self.needs_checkpoint_to_free_space(applied);
-        let Some(second) = second_segment_first_index(applied).filter(|_| !is_under_way) else {
-            return if is_under_way {
-                SegmentRetentionReason::Checkpoints
-            } else {
-                SegmentRetentionReason::Readers
-            };
-        };
-        let is_behind = |needs: &LogRetentionBounds| needs.readers_first_index < second;
-        match applied.state.first_needed_now() {
-            (records, _) if records < second => SegmentRetentionReason::Readers,
-            (_, changes) if changes < second => SegmentRetentionReason::Changes,
-            _ if self.checkpoints.len() < CHECKPOINTS_KEPT => SegmentRetentionReason::Checkpoints,
-            _ if self.checkpoints.iter().any(is_behind) => SegmentRetentionReason::Checkpoints,
-            _ => SegmentRetentionReason::Values,
-        }
-    }
-
-    /// Returns whether the trimmed segments stay because too much of them would have to be relocated.
-    pub(super) fn is_blocked(&self, applied: AppliedView<'_>) -> bool {
-        self.retention_reason(applied) == SegmentRetentionReason::Values
-            && self.checkpoints.back().is_some_and(|needs| !is_relocation_worthwhile(*needs, 0, applied))
-    }
-
-    /// Lets a log with few writes delete its segments. At the first entry in each ten minutes of log time, requests a
-    /// checkpoint if the oldest segment waits for one, and returns whether the active segment is to be rolled.
-    pub(super) fn check_segment_ages(&mut self, applied: AppliedView<'_>, policy: RetentionPolicy) -> bool {
-        let now_ms = applied.machine().log_time_ms();
-        let before_ms = std::mem::replace(&mut self.ages_checked_ms, now_ms);
-        let is_first_in = |interval_ms| now_ms / interval_ms > before_ms / interval_ms;
-        if !is_first_in(MS_PER_MARK) {
+        let before = self.inputs.replace(inputs);
+        if !std::mem::take(&mut self.has_new_checkpoint) && before == Some(inputs) {
             return false;
         }
-        let is_wanted = match self.retention_reason(applied) {
-            SegmentRetentionReason::Checkpoints => true,
-            // Only a checkpoint shows whether the values were relocated. They may also stay for ever.
-            SegmentRetentionReason::Values => is_first_in(HOUR_MS),
-            SegmentRetentionReason::Readers | SegmentRetentionReason::Changes => false,
-        };
-        if is_wanted {
-            self.wanted_checkpoint_index = applied.state.index();
+        let before = before.unwrap_or(inputs);
+        let wanted_checkpoint = std::mem::replace(&mut self.wants_checkpoint, pins.wants_checkpoint(applied));
+        let is_new_term = before.leader_term != inputs.leader_term;
+        if self.wants_checkpoint && (!wanted_checkpoint || is_new_term)
+            || before.reclaim_index != inputs.reclaim_index
+                && (self.wants_checkpoint || state.is_reclaim_urgent())
+        {
+            self.no_op_start_ms = Some(state.log_time_ms());
         }
-        roll_time_ms(applied, policy).is_some_and(|roll_ms| roll_ms <= now_ms)
+        // Another leader may have dropped slices. On a disk that has become full, the rest may not fit.
+        if is_new_term || inputs.is_full && !before.is_full {
+            self.abort_relocation();
+        }
+        if inputs.leader_term.is_some() && self.relocation.is_none() && !is_injected("no-relocation") {
+            self.relocation = self.next_relocation_end(pins, applied).map(Relocation::new);
+            self.relocation_first_offset = state.first();
+        }
+        roll_time_ms(applied, self.policy).is_some_and(|roll_ms| roll_ms <= state.log_time_ms())
     }
 
-    /// Returns the index at or after which a checkpoint would help to delete the oldest segment, or an earlier one.
-    pub(super) fn wanted_checkpoint_index(&self) -> Index {
-        self.wanted_checkpoint_index
-    }
-
-    /// Records whether segments are being deleted.
-    pub(super) fn set_removing(&mut self, is_removing: bool) {
-        self.is_removing = is_removing;
-    }
-
-    /// Stops relying on all existing checkpoints.
-    pub(super) fn invalidate_checkpoints(&mut self) {
-        self.checkpoints.clear();
-    }
-
-    /// Records which log entries a new durable checkpoint needs. Returns the requirements of the older retained
-    /// checkpoint, if the log before them can be deleted.
-    pub(super) fn record_checkpoint(
-        &mut self,
-        needs: LogRetentionBounds,
-        applied: AppliedView<'_>,
-        is_halted: bool,
-    ) -> Option<LogRetentionBounds> {
-        let is_awaited = self.needs_checkpoint_to_free_space(applied);
-        self.checkpoints.push_back(needs);
-        if self.checkpoints.len() < CHECKPOINTS_KEPT || is_halted {
+    /// Returns the index before which the next relocation copies the live data. On a full disk, each relocation copies
+    /// only what fits into the preallocated segments, and the segments that it frees make room for the next one.
+    fn next_relocation_end(&self, pins: &LogPins, applied: AppliedView<'_>) -> Option<Index> {
+        let newest = pins.newest().filter(|newest| newest.applied_index >= self.slice_index)?;
+        let target = pins.relocation_target(applied)?;
+        if applied.replica.exhausted_resource().is_none() {
+            return Some(target);
+        }
+        if self.wants_checkpoint {
             return None;
         }
-        self.checkpoints.drain(..self.checkpoints.len() - CHECKPOINTS_KEPT);
-        let older = self.checkpoints[0];
-        self.maybe_start_relocation(older, applied, is_awaited);
-        Some(older)
+        let bytes_max = applied.replica.relocation_room_bytes();
+        let mut bytes = 0;
+        let first_excess = newest.live_bytes.range(..target).find(|(_, live)| {
+            bytes += **live;
+            bytes > bytes_max
+        });
+        Some(first_excess.map_or(target, |(index, _)| *index))
+            .filter(|end| *end > newest.first_needed_index())
     }
 
-    /// Starts a relocation if that is worthwhile, so that the log before `needs.readers_first_index` can be deleted.
-    fn maybe_start_relocation(
-        &mut self,
-        needs: LogRetentionBounds,
-        applied: AppliedView<'_>,
-        is_awaited: bool,
-    ) {
-        if self.relocation.is_some() {
-            self.is_relocation_urgent |= is_awaited;
-            return;
-        }
-        if needs.oldest_value_index >= needs.readers_first_index || !applied.replica.is_leader() {
-            return;
-        }
-        if is_relocation_worthwhile(needs, self.relocated_to, applied) {
-            self.relocation = Some(Relocation::new(needs.readers_first_index));
-            self.is_relocation_urgent = is_awaited;
-        }
+    /// Ends the relocation, because a slice may be lost. A later one copies what is left.
+    pub(in crate::core) fn abort_relocation(&mut self) {
+        self.relocation = None;
+        self.slice_index = 0;
     }
 
-    /// Returns the maintenance operations that the leader proposes about once a second: a trim, and no-op entries that
-    /// allow new checkpoints.
-    pub(in crate::core) fn periodic_operations(
-        &mut self,
-        now: MonotonicTime,
-        applied: AppliedView<'_>,
-        head: &StateMachine,
-        policy: RetentionPolicy,
-    ) -> Vec<Operation> {
-        if now < self.next_retention_check_at {
-            return Vec::new();
-        }
-        self.next_retention_check_at = now + RETENTION_CHECK_INTERVAL_US;
-        let log_time_ms = applied.replica.log_time_ms(now);
-        let mut operations = Vec::from_iter(next_trim(policy, applied, head.trim_target(), log_time_ms));
-        if self.is_relocation_urgent && self.relocation.is_none() {
-            self.is_relocation_urgent = false;
-            self.checkpoint_request_index = applied.replica.next_index();
-            operations.push(Operation::RelocateValues(RelocateValues::empty(true)));
-        }
-        // Propose a no-op entry if progress depends on one while clients are idle: to compact old key versions on a
-        // full disk, to record the log time, or to allow another checkpoint.
-        let is_saved =
-            self.checkpoints.back().is_some_and(|needs| needs.applied_index == applied.state.index());
-        let is_past_due =
-            applied.replica.exhausted_resource().is_some() && head.kv().is_compaction_due(log_time_ms);
-        let is_time_unwritten = time_to_log_time_entry_ms(head, policy, log_time_ms) == Some(0);
-        if is_past_due || is_time_unwritten || is_saved && self.needs_checkpoint_to_free_space(applied) {
-            operations.push(Operation::RelocateValues(RelocateValues::empty(false)));
-        }
-        operations
+    /// Resumes the relocation after a disk read.
+    pub(in crate::core) fn resume_relocation(&mut self) {
+        self.is_reading_disk = false;
     }
 
-    /// Returns the operations that relocate the next slice, if one is due.
-    pub(in crate::core) fn next_slice(
+    /// Returns the operations of the next entry that the leader proposes for retention, if one is due.
+    pub(in crate::core) fn due_operations(
         &mut self,
         now: MonotonicTime,
         applied: AppliedView<'_>,
         head: &StateMachine,
         reads: &mut ReadService,
-    ) -> Result<Vec<Operation>, ReadError> {
-        let relocation = self
-            .relocation
-            .as_mut()
-            .filter(|relocation| now >= self.next_slice_at && !relocation.is_reading_disk);
-        let Some(relocation) = relocation else { return Ok(Vec::new()) };
-        let (operations, fetches) = relocation.next_slice(applied, head)?;
+    ) -> Result<Vec<Operation>, HaltReason> {
+        if let Some(trim) = self.due_trim(now, applied, head) {
+            return Ok(vec![Operation::Trim(trim)]);
+        }
+        if applied.replica.exhausted_resource() == Some(SegmentResourceKind::Checkpoint)
+            && let Some(operations) = complete_compaction(head.kv())
+        {
+            return Ok(operations);
+        }
+        let slice = self.next_slice(now, applied, head, reads)?;
+        if slice.is_empty() && self.is_no_op_due(applied, head, applied.replica.log_time_ms(now)) {
+            return Ok(vec![Operation::RelocateValues(RelocateValues::empty(false))]);
+        }
+        Ok(slice)
+    }
+
+    /// Returns the milliseconds until the leader writes a no-op entry in an idle log, or `None` if nothing needs one.
+    ///
+    /// Such entries also record the log time, which continues from the last entry after a full cluster restart. Without
+    /// them, a long lease on an idle cluster would start its TTL again.
+    pub(in crate::core) fn time_to_no_op_ms(&self, state: &StateMachine, log_time_ms: u64) -> Option<u64> {
+        let needs_log_time = !state.sessions().is_empty()
+            || state.topics().next_expiry_ms().is_some()
+            || state.first() > Offset(0)
+            || self.policy.age_ms.is_some() && state.end() > Offset(0);
+        let elapsed_ms = self.no_op_start_ms.map(|start_ms| state.log_time_ms().saturating_sub(start_ms));
+        let backoff_ms = elapsed_ms.filter(|ms| *ms < MS_PER_MARK).map(|ms| ms.max(NO_OP_BACKOFF_MS_MIN));
+        let interval_ms = backoff_ms.or(needs_log_time.then_some(MS_PER_MARK))?;
+        Some((state.log_time_ms() + interval_ms).saturating_sub(log_time_ms))
+    }
+
+    fn is_no_op_due(&self, applied: AppliedView<'_>, head: &StateMachine, log_time_ms: u64) -> bool {
+        let replica = applied.replica;
+        // While clients cannot write, only these entries compact old key versions, and remove them from the state.
+        let frees_versions = || {
+            replica.exhausted_resource().is_some()
+                && replica.can_write_essentials()
+                && (head.kv().is_compaction_due(log_time_ms) && head.kv().oldest() < head.kv().revision()
+                    || head.kv().has_unfreed_versions())
+        };
+        applied.state.index() + 1 == replica.next_index()
+            && (self.time_to_no_op_ms(head, log_time_ms) == Some(0) || frees_versions())
+    }
+
+    /// Returns the operations that relocate the next slice, if one is due. Only one slice is in flight.
+    fn next_slice(
+        &mut self,
+        now: MonotonicTime,
+        applied: AppliedView<'_>,
+        head: &StateMachine,
+        reads: &mut ReadService,
+    ) -> Result<Vec<Operation>, HaltReason> {
+        let is_due =
+            now >= self.next_slice_at && !self.is_reading_disk && applied.state.index() >= self.slice_index;
+        let Some(relocation) = self.relocation.as_mut().filter(|_| is_due) else { return Ok(Vec::new()) };
+        let is_throttled =
+            !is_reclaim_urgent(applied) && applied.machine().first() == self.relocation_first_offset;
+        let bytes_max = if is_throttled { SLICE_BYTES } else { 4 * SLICE_BYTES };
+        let bytes_max = bytes_max.min(applied.log().settings().entry_data_bytes_max() / 8);
+        let (operations, fetches) = relocation.next_slice(applied, head, bytes_max)?;
+        if !operations.is_empty() {
+            self.slice_index = applied.replica.next_index();
+        }
         // A chain of batches may need a disk read for each one, so only a write or a scan starts a pause.
-        if !operations.is_empty() || fetches.is_empty() {
+        if is_throttled && (!operations.is_empty() || fetches.is_empty()) {
             self.next_slice_at = now + SLICE_INTERVAL_US;
         }
         if !fetches.is_empty() {
-            relocation.is_reading_disk = true;
+            self.is_reading_disk = true;
             reads.wait_for_disk(DiskReadWaiter::Relocation, fetches);
         }
-        if let Some(done) = self.relocation.take_if(|relocation| relocation.is_done()) {
-            self.relocated_to = done.end_index;
-        }
+        self.relocation.take_if(|relocation| relocation.is_done());
         Ok(operations)
     }
 
-    /// Resumes the relocation after its values were read from disk.
-    pub(in crate::core) fn resume_relocation(&mut self) {
-        if let Some(relocation) = &mut self.relocation {
-            relocation.is_reading_disk = false;
+    /// Returns the trim that the policy requires, if a check is due.
+    fn due_trim(
+        &mut self,
+        now: MonotonicTime,
+        applied: AppliedView<'_>,
+        head: &StateMachine,
+    ) -> Option<TrimRequest> {
+        let written_bytes = applied.log().counters().block_bytes;
+        if now < self.next_trim_check_at && written_bytes < self.next_trim_check_bytes {
+            return None;
         }
+        self.next_trim_check_at = now + TRIM_CHECK_INTERVAL_US;
+        self.next_trim_check_bytes = written_bytes + TRIM_CHECK_BYTES;
+        // An age limit of 0 keeps only the active segment.
+        let bytes = if self.policy.age_ms == Some(0) { Some(0) } else { self.policy.bytes };
+        let first_index = bytes.and_then(|bytes| first_index_within_size(applied, bytes));
+        let by_size = first_index.map(|index| applied.first_offset_from(index));
+        let since_ms =
+            self.policy.age_ms.and_then(|age_ms| applied.replica.log_time_ms(now).checked_sub(age_ms));
+        let by_age = since_ms.map(|since_ms| {
+            applied.state.record_times().first_offset_since(since_ms).unwrap_or(applied.machine().end())
+        });
+        let before = by_size.max(by_age).filter(|before| *before > head.trim_target())?;
+        Some(TrimRequest { before, reclaim_now: false })
     }
 }
 
-/// Returns whether relocating frees more than twice what it writes, counting the segments from index `from` on.
-fn is_relocation_worthwhile(needs: LogRetentionBounds, from: Index, applied: AppliedView<'_>) -> bool {
-    let (log, index_range) = (applied.log(), from..needs.readers_first_index);
-    let segments = log.segment_first_indexes().filter(|first| index_range.contains(first)).count() as u64;
-    segments * log.settings().segment_bytes > 2 * needs.old_value_bytes
-}
-
-/// Returns the milliseconds until the leader writes an entry only to record the log time, or `None` if nothing depends
-/// on that time: there are no sessions, no records with an age limit, and no trimmed records.
+/// Returns the operations that free the last old versions, if the history is compacted up to the newest revision.
 ///
-/// After a full cluster restart, log time continues from the last entry. Without such entries, a long lease on an idle
-/// cluster would start its TTL again. Brokers also need entries to roll segments and to write checkpoints.
-pub(in crate::core) fn time_to_log_time_entry_ms(
-    state: &StateMachine,
-    policy: RetentionPolicy,
-    log_time_ms: u64,
-) -> Option<u64> {
-    let is_needed = !state.sessions().is_empty()
-        || state.topics().next_expiry_ms().is_some()
-        || state.first() > Offset(0)
-        || policy.age_ms.is_some() && state.end() > Offset(0);
-    is_needed.then(|| (state.log_time_ms() + MS_PER_MARK).saturating_sub(log_time_ms))
+/// A compaction keeps what its own revision has deleted, and clients cannot write a later revision while the state is
+/// too large. So the leader creates a revision that changes no key, and compacts up to that one.
+fn complete_compaction(kv: &KvView) -> Option<Vec<Operation>> {
+    (kv.oldest() == kv.revision() && kv.history_len() > 0 && !kv.has_unfreed_versions()).then(|| {
+        let no_keys = KeyWrite::Delete { keys: KeyRange::between("-", "-"), count: 0 };
+        vec![
+            Operation::Commit(Commit::internal(kv.revision(), vec![no_keys], Default::default())),
+            Operation::Retain(RetainRequest { oldest: Some(kv.revision().plus(1)), history_ms: None }),
+        ]
+    })
 }
 
-/// Returns the trim that [`RetentionPolicy`] requires, if it goes beyond the offset `first`. Segments that are already
-/// trimmed may still exist while they wait for checkpoints.
-fn next_trim(
-    policy: RetentionPolicy,
-    applied: AppliedView<'_>,
-    first: Offset,
-    log_time_ms: u64,
-) -> Option<Operation> {
-    // An age limit of 0 keeps only the active segment.
-    let bytes = if policy.age_ms == Some(0) { Some(0) } else { policy.bytes };
-    // Relocated data is not recent, so it does not count. A trim can extend into the oldest retained segment, up to the
-    // next sparse index mark.
-    let by_size = bytes.and_then(|bytes| {
-        let mut kept_bytes = 0;
-        let holds_enough = |&(first, size): &(Index, u64)| {
-            kept_bytes += size;
-            kept_bytes
-                >= bytes.saturating_add(BYTES_PER_MARK as u64 + applied.state.relocated_bytes().since(first))
-        };
-        applied
-            .log()
-            .segment_sizes()
-            .rev()
-            .find(holds_enough)
-            .map(|(first, _)| applied.first_offset_from(first))
-    });
-    let by_age = policy.age_ms.and_then(|age_ms| log_time_ms.checked_sub(age_ms)).map(|since_ms| {
-        applied.state.record_times().first_offset_since(since_ms).unwrap_or(applied.machine().end())
-    });
-    let before = by_size.max(by_age).filter(|before| *before > first)?;
-    Some(Operation::Trim(TrimRequest { before, reclaim_now: false }))
+/// Returns whether clients wait for disk space, because the disk is full or because one has asked for a trim.
+pub(super) fn is_reclaim_urgent(applied: AppliedView<'_>) -> bool {
+    applied.replica.exhausted_resource().is_some() || applied.machine().is_reclaim_urgent()
 }
 
-/// Returns the first index of the second segment. The first segment can be deleted once no earlier entry is needed.
-fn second_segment_first_index(applied: AppliedView<'_>) -> Option<Index> {
-    applied.log().segment_first_indexes().nth(1)
+/// Returns the first index of the fewest newest segments that hold `bytes` bytes, or `None` if the log is smaller.
+///
+/// Relocated data is not recent, so it does not count. A trim can extend into the oldest of these segments, up to the
+/// next sparse index mark.
+pub(super) fn first_index_within_size(applied: AppliedView<'_>, bytes: u64) -> Option<Index> {
+    let mut kept_bytes = 0;
+    let holds_enough = |&(first, size): &(Index, u64)| {
+        kept_bytes += size;
+        kept_bytes
+            >= bytes.saturating_add(BYTES_PER_MARK as u64 + applied.state.relocated_bytes().since(first))
+    };
+    applied.log().segment_sizes().rev().find(holds_enough).map(|(first, _)| first)
 }

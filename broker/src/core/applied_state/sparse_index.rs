@@ -13,10 +13,11 @@
 //!
 //! A broker builds the marks as it applies the log. Checkpoints store them, and a replay rebuilds the rest.
 
+use sequor_state::state_machine::StateMachine;
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
-use super::record_times::RecordTimes;
+use super::{change_index::ChangeIndex, record_times::RecordTimes};
 
 /// Bytes of log between two marks of the sparse index.
 pub(in crate::core) const BYTES_PER_MARK: usize = 64 << 10;
@@ -29,8 +30,14 @@ pub(super) const MS_PER_MARK: u64 = 600_000;
 pub(in crate::core) struct LogIndexes {
     pub(in crate::core) offsets: SparseIndex,
     pub(in crate::core) revisions: SparseIndex,
-    pub(super) relocated_bytes: RelocatedBytes,
+    pub(super) relocated_bytes: ByteCounter,
     pub(super) record_times: RecordTimes,
+    /// A checkpoint stores this in a section of its own, with `records_floor`.
+    #[serde(skip)]
+    pub(super) changes: ChangeIndex,
+    /// No readable record is in an entry before this index, even if its mark is. Never decreases.
+    #[serde(skip)]
+    pub(super) records_floor: Index,
 }
 
 impl LogIndexes {
@@ -38,8 +45,25 @@ impl LogIndexes {
     pub(super) fn trim_before(&mut self, index: Index) {
         self.offsets.trim_before(index);
         self.revisions.trim_before(index);
-        self.relocated_bytes.totals.trim_before(index);
+        self.relocated_bytes.trim_before(index);
         self.record_times.trim_before(index);
+        self.changes.trim_before(index);
+        self.records_floor = self.records_floor.max(index);
+    }
+
+    /// Prepares for the entry at `index`, which follows `state`. If that state needs no entry for its records or its
+    /// changes, then no later state needs one before `index`, wherever the last mark is.
+    pub(super) fn raise_floors(&mut self, state: &StateMachine, index: Index) {
+        if state.first() == state.end() {
+            self.records_floor = index;
+        }
+        self.changes.raise_floor(state.kv(), index);
+    }
+
+    /// Returns a lower bound on the index of the entry with the first readable record, if there is such a record.
+    pub(super) fn first_record_index(&self, state: &StateMachine) -> Option<Index> {
+        (state.first() < state.end())
+            .then(|| self.offsets.index_lower_bound(state.first().0).max(self.records_floor))
     }
 }
 
@@ -112,16 +136,16 @@ impl SparseIndex {
     }
 }
 
-/// Counts the bytes of relocated values and records in the log.
+/// Counts the bytes of one kind of data in the log, such as relocated data.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(in crate::core) struct RelocatedBytes {
+pub(in crate::core) struct ByteCounter {
     total: u64,
     /// The total before each marked entry.
     totals: SparseIndex,
 }
 
-impl RelocatedBytes {
-    /// Records that the entry at `index` has relocated this many bytes.
+impl ByteCounter {
+    /// Records that the entry at `index` has this many bytes of the data.
     pub(super) fn record(&mut self, index: Index, bytes: usize) {
         if bytes > 0 {
             self.totals.record(self.total, index, bytes);
@@ -129,7 +153,18 @@ impl RelocatedBytes {
         }
     }
 
-    /// Returns how many bytes the entries from `index` on have relocated, to within [`BYTES_PER_MARK`].
+    /// Discards the marks before `index`, the new start of the log.
+    pub(super) fn trim_before(&mut self, index: Index) {
+        self.totals.trim_before(index);
+    }
+
+    /// Iterates over the marked entries, each with the bytes from there to the next mark.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Index, u64)> {
+        let later_totals = self.totals.marks.iter().skip(1).map(|(total, _)| *total).chain([self.total]);
+        self.totals.marks.iter().zip(later_totals).map(|((before, index), after)| (*index, after - before))
+    }
+
+    /// Returns how many bytes of the data the entries from `index` on have, to within [`BYTES_PER_MARK`].
     pub(super) fn since(&self, index: Index) -> u64 {
         self.totals.first_number_from(index).map_or(0, |before| self.total - before)
     }

@@ -7,7 +7,7 @@ use sequor_state::{
     state_machine::StateMachine,
     topics::topic::Topic,
 };
-use sequor_wal::ReadError;
+use sequor_wal::{Index, ReadError};
 
 use super::{
     chain_reader::{ChainRead, ChainReader, ChainedBatch},
@@ -28,6 +28,8 @@ const EXTENTS_PER_TRIM_MAX: usize = 256;
 pub(in crate::core) struct TopicTrimmer {
     reader: ChainReader,
     is_reading_disk: bool,
+    /// The index of the last entry with trims that this broker proposed.
+    pub(in crate::core) last_index: Index,
 }
 
 impl TopicTrimmer {

@@ -42,6 +42,7 @@ struct Hold {
 #[derive(Debug, Default)]
 pub(in crate::core) struct TransferHolds {
     holds: BTreeMap<TransferId, Hold>,
+    is_disk_nearly_full: bool,
 }
 
 impl TransferHolds {
@@ -57,6 +58,8 @@ impl TransferHolds {
         let segments_max = match self.holds.get(&id) {
             Some(hold) => hold.segments_max,
             None if matches!(id, TransferId::Backup(_)) && self.holds.len() >= BACKUP_HOLDS_MAX => return,
+            // The log includes what other holds keep, so its size would raise the limit with each overlapping transfer.
+            None if let Some(other) = self.holds.values().next() => other.segments_max,
             None => {
                 let kept_segments = policy.bytes.unwrap_or(0).div_ceil(log.settings().segment_bytes);
                 log.segment_first_indexes().count().max(kept_segments as usize).max(HELD_SEGMENTS_MIN)
@@ -70,15 +73,16 @@ impl TransferHolds {
         self.holds.remove(&id);
     }
 
-    /// Ends the holds whose lease has expired.
-    pub(in crate::core) fn expire(&mut self, now: MonotonicTime) {
+    /// Ends the holds whose lease has expired, and suspends all holds while the disk is nearly full.
+    pub(super) fn update(&mut self, now: MonotonicTime, is_disk_nearly_full: bool) {
+        self.is_disk_nearly_full = is_disk_nearly_full;
         self.holds.retain(|_, hold| hold.expires_at > now);
     }
 
     /// Returns the first entry that each hold keeps within its size limit, given that the broker keeps the entries from
     /// `needed_index` on in any case.
     pub(super) fn pins(&self, log: &Log, needed_index: Index) -> impl Iterator<Item = (TransferId, Index)> {
-        self.holds.iter().map(move |(id, hold)| {
+        self.holds.iter().filter(|_| !self.is_disk_nearly_full).map(move |(id, hold)| {
             let mut older = log.segment_first_indexes().rev().skip_while(|first| *first > needed_index);
             (*id, hold.first_index.max(older.nth(hold.segments_max).unwrap_or(0)))
         })

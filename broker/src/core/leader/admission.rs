@@ -169,6 +169,7 @@ impl BrokerCore {
         if self.queue.next_entry_bytes().is_none() && self.replica.may_propose() {
             self.propose_internal(now);
         }
+        self.propose_maintenance(now);
     }
 
     /// Returns the free bytes of the commit window. A follower has no window, because it proposes nothing.

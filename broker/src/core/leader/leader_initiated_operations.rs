@@ -39,6 +39,12 @@ impl BrokerCore {
         }
         self.propose_extensions(now);
         self.propose_expiries(now);
+    }
+
+    /// Proposes the trims and relocations that are due. Requests cannot postpone them, or a busy log would grow.
+    pub(super) fn propose_maintenance(&mut self, now: MonotonicTime) {
+        // A relocation must not continue in another term.
+        self.plan_retention();
         self.propose_retention(now);
         self.propose_topic_trims(now);
     }
@@ -143,14 +149,12 @@ impl BrokerCore {
         (level > self.speculative()?.machine.level()).then_some(level)
     }
 
-    /// Proposes the retention operations that are due. After a panic, rolls back the relocation progress so that no
-    /// value is skipped.
+    /// Proposes the retention operations that are due. After a panic, aborts the relocation so that it skips nothing.
     fn propose_retention(&mut self, now: MonotonicTime) {
         let what = InternalOperation::Retention;
         if !self.may_attempt(now, what) {
             return;
         }
-        let progress = self.retention.progress();
         let is_done = match catch_panic::catch(|| self.due_retention_operations(now)) {
             Ok(operations) => operations.is_empty() || self.propose_one(now, what, &operations),
             Err(panic) => {
@@ -159,7 +163,7 @@ impl BrokerCore {
             }
         };
         if !is_done {
-            self.retention.roll_back_to(progress);
+            self.retention.abort_relocation();
         }
     }
 
@@ -167,7 +171,10 @@ impl BrokerCore {
     fn propose_topic_trims(&mut self, now: MonotonicTime) {
         let what = InternalOperation::TopicTrim;
         let has_topics = self.speculative().is_some_and(|head| !head.machine.topics().is_empty());
-        let has_room = self.window_bytes() > 0 && self.replica.can_write_essentials();
+        let is_in_flight = self.speculative().is_some_and(|head| {
+            (self.state.index() + 1..=head.index).contains(&self.topic_trimmer.last_index)
+        });
+        let has_room = (self.window_bytes() > 0 || !is_in_flight) && self.replica.can_free_space();
         if !has_topics || !has_room || !self.may_attempt(now, what) {
             return;
         }
@@ -177,7 +184,10 @@ impl BrokerCore {
         let head = (&head.machine, self.replica.log_time_ms(now));
         match catch_panic::catch(|| self.topic_trimmer.due_operations(applied, head, &mut self.reads)) {
             Ok(Ok(trims)) if trims.is_empty() => {}
-            Ok(Ok(trims)) => _ = self.propose_one(now, what, &trims),
+            Ok(Ok(trims)) => {
+                self.topic_trimmer.last_index = self.replica.next_index();
+                self.propose_one(now, what, &trims);
+            }
             Ok(Err(error)) => self.halt(HaltReason::Log(error)),
             Err(panic) => self.record_attempt(now, what, Err(panic)),
         }
@@ -196,17 +206,15 @@ impl BrokerCore {
         let machine: &StateMachine = machine;
         let applied =
             AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
-        let mut due = self.retention.periodic_operations(now, applied, machine, self.settings.retention);
         // Propose a no-op entry for pending bulk deletions: they advance only when entries are applied, and the clients
         // that wait for them may write nothing.
         *is_deletion_blocked &= machine.kv().pending_bulk_deletions() > 0;
         if *is_deletion_blocked && *index == self.state.index() {
-            due.push(Operation::RelocateValues(RelocateValues::empty(false)));
+            return vec![Operation::RelocateValues(RelocateValues::empty(false))];
         }
-        match self.retention.next_slice(now, applied, machine, &mut self.reads) {
-            Ok(slice) => due.extend(slice),
-            Err(error) => self.halt(HaltReason::Log(error)),
-        }
-        due
+        self.retention.due_operations(now, applied, machine, &mut self.reads).unwrap_or_else(|reason| {
+            self.halt(reason);
+            Vec::new()
+        })
     }
 }

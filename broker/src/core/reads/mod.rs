@@ -81,6 +81,8 @@ impl ReadService {
     /// Advances the timers for progress notifications and backups.
     pub(super) fn tick(&mut self, now: MonotonicTime) {
         self.readers.tick(now);
+        // Its values are slices of a segment, which would occupy the disk even after its deletion.
+        self.cached_delivery = None;
         self.backups.evict_expired(now);
     }
 

@@ -30,7 +30,9 @@ use sequor_wal::{Index, ReadBlockingPolicy};
 use super::ReadResult;
 use crate::core::{
     HaltReason,
-    applied_state::{indexed_state_machine::AppliedView, value_reader::LogValueReader},
+    applied_state::{
+        change_index::ChangeLocation, indexed_state_machine::AppliedView, value_reader::LogValueReader,
+    },
 };
 
 /// Maximum number of log bytes that the broker scans for one watcher before it serves other requests.
@@ -114,6 +116,8 @@ impl Watcher {
         let next = from.unwrap_or_else(|| kv.revision().plus(1));
         let WatchRequest { keys, previous, replay_from_log: replays, .. } = watch;
         let until = Revision(next.0.saturating_sub(1));
+        // Revision 1 is the empty view, so a watch from there needs only the changes from revision 2 on.
+        let next = if next == Revision(1) && kv.oldest() == next { Revision(2) } else { next };
         let (cursor, is_stuck) = Default::default();
         let mut watcher = Self {
             keys,
@@ -271,11 +275,11 @@ impl Watcher {
     /// such change, or if the watcher is still receiving a snapshot.
     pub(super) fn next_entry(&self, applied: AppliedView<'_>) -> Option<Index> {
         let has_change = self.snapshot.is_none() && self.next_revision <= applied.machine().kv().revision();
-        let at = || {
-            self.scan_index
-                .unwrap_or_else(|| applied.state.revision_index().index_lower_bound(self.next_revision.0))
-        };
-        has_change.then(|| at().max(applied.log().first_index()))
+        has_change.then(|| self.next_location(applied).index())
+    }
+
+    fn next_location(&self, applied: AppliedView<'_>) -> ChangeLocation {
+        applied.locate_change(self.next_revision, self.scan_index.unwrap_or(0))
     }
 
     /// Returns the next changes, of about `bytes_max` bytes. `round` is the current progress notification round of
@@ -365,10 +369,13 @@ impl Watcher {
         }
         let mut changes = WatchBatch::default();
         let mut reader = KvReader::for_page(kv, kv.revision(), values).with_response_limit(bytes_max);
-        let mut index = self.next_entry(applied).unwrap_or(last + 1);
         let mut scanned_bytes = 0;
-        'log: while index <= last && self.next_revision <= kv.revision() && scanned_bytes < SCAN_BYTES_MAX {
-            let Some((bytes, effects)) = applied.effects_at(index, wait)? else {
+        'log: while self.next_revision <= kv.revision() && scanned_bytes < SCAN_BYTES_MAX {
+            let location = self.next_location(applied);
+            if location.index() > last {
+                break;
+            }
+            let Some((bytes, effects)) = applied.effects_at(location.index(), wait)? else {
                 // The delivery ends here, and the scheduler loads this entry before the next one.
                 scanned_bytes = SCAN_BYTES_MAX;
                 break;
@@ -376,21 +383,23 @@ impl Watcher {
             scanned_bytes += bytes;
             for effect in effects {
                 let effect = effect?;
-                let Some(change) = effect.key_changes() else { continue };
-                let revision = change.prev_revision.plus(1);
-                if revision < self.next_revision {
-                    continue;
+                for change in location.changes(&effect) {
+                    let revision = change.prev_revision.plus(1);
+                    if revision < self.next_revision {
+                        continue;
+                    }
+                    self.needs_snapshot = revision < kv.oldest()
+                        && change.written.iter().any(|written| self.is_overlapping_range_delete(written));
+                    if self.needs_snapshot || !self.add_change(kv, &change, &mut reader, &mut changes.items) {
+                        break 'log;
+                    }
+                    (self.next_revision, self.cursor) = (revision.plus(1), RevisionCursor::default());
                 }
-                self.needs_snapshot = revision < kv.oldest()
-                    && change.written.iter().any(|written| self.is_overlapping_range_delete(written));
-                if self.needs_snapshot || !self.add_change(kv, &change, &mut reader, &mut changes.items) {
-                    break 'log;
-                }
-                (self.next_revision, self.cursor) = (revision.plus(1), RevisionCursor::default());
             }
-            index += 1;
+            if let ChangeLocation::Original(index) = location {
+                self.scan_index = Some(index + 1);
+            }
         }
-        self.scan_index = Some(index);
         let until = Revision(self.next_revision.0.saturating_sub(1));
         // A watcher that has received only part of a revision has no consistent state to report.
         changes.until = (self.cursor == RevisionCursor::default()).then_some(until);

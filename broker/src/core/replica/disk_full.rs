@@ -11,7 +11,9 @@
 //!
 //! | reserve | used for |
 //! |---|---|
-//! | preallocated segments | logged keep-alives, extending and ending sessions, trims and compactions |
+//! | preallocated segments | logged keep-alives, extending and ending sessions, deletions of keys |
+//! | these, and most of the last segment | trims, compactions and relocations |
+//! | a reserve file (`io/storage/checkpoints.rs`) | checkpoints |
 //! | preallocated segments of a follower | entries from a leader that has more space |
 //! | the rest of the last segment | the first entry of a new term |
 //!
@@ -26,7 +28,8 @@ use raft::eraftpb::Message;
 use sequor_protocol::{BrokerId, ChangeTopicRequest, Rejection, SegmentResourceKind, TopicChange};
 use sequor_state::{
     cluster::members::ClusterMembership,
-    state_machine::{EvaluationResult, Operation},
+    keys::kv::KeyWrite,
+    state_machine::{EntryEffect, EvaluationResult, Operation},
 };
 use sequor_wal::{PreallocateResult, PreallocateTask};
 
@@ -75,6 +78,20 @@ impl Replica {
         }
         self.log_mut().handle_preallocated(prepared);
         self.has_had_reserve |= self.log().has_all_spares();
+        self.update_disk_full(now);
+    }
+
+    /// Sets the resource that checkpoints would lack if the state grew.
+    pub(in crate::core) fn set_checkpoint_shortage(
+        &mut self,
+        now: MonotonicTime,
+        shortage: Option<SegmentResourceKind>,
+    ) {
+        self.checkpoint_shortage = shortage;
+        self.update_disk_full(now);
+    }
+
+    fn update_disk_full(&mut self, now: MonotonicTime) {
         if self.exhausted_resource().is_some() {
             self.disk_full_since.get_or_insert(now);
         } else if self.disk_full_since.take().is_some() {
@@ -110,9 +127,9 @@ impl Replica {
         }
     }
 
-    /// Returns the resource whose exhaustion prevents the log from creating another segment, if any.
+    /// Returns the resource whose exhaustion prevents the log from growing, if any.
     pub(in crate::core) fn exhausted_resource(&self) -> Option<SegmentResourceKind> {
-        self.log().exhausted_resource().map(to_protocol_resource)
+        self.log().exhausted_resource().map(to_protocol_resource).or(self.checkpoint_shortage)
     }
 
     /// Returns the rejection for client writes while the log cannot create more segments.
@@ -136,12 +153,11 @@ impl Replica {
                 | EvaluationResult::Commit(..)
                 | EvaluationResult::Reject(Rejection::SequenceGap { .. })
         );
-        // Essential operations are those that free space, and those that keep sessions alive or end them.
-        let is_essential = matches!(
+        let is_essential = matches!(operation, Operation::KeepAlive(_) | Operation::Revoke(_))
+            || matches!(evaluation, EvaluationResult::Commit(effects, _) if effects.iter().all(only_deletes_keys));
+        let frees_space = matches!(
             operation,
-            Operation::KeepAlive(_)
-                | Operation::Revoke(_)
-                | Operation::Trim(_)
+            Operation::Trim(_)
                 | Operation::Retain(_)
                 | Operation::ChangeTopic(ChangeTopicRequest {
                     change: TopicChange::SetRetention(..) | TopicChange::Trim(..) | TopicChange::Delete(_),
@@ -153,13 +169,36 @@ impl Replica {
         if !would_write && !would_wait {
             return None;
         }
-        // Essential operations may use up the reserve.
-        let shortage = self.disk_full_rejection().filter(|_| !(is_essential && self.log().has_spare()));
+        let may_use_reserve =
+            is_essential && self.log().has_spare() || frees_space && self.usable_reserve_bytes() > 0;
+        let shortage = self.disk_full_rejection().filter(|_| !may_use_reserve);
         shortage.or_else(|| self.is_stalled().then_some(Rejection::Unavailable))
+    }
+
+    /// Returns whether the disk works and has space for the entries that free space.
+    pub(in crate::core) fn can_free_space(&self) -> bool {
+        !self.is_stalled() && (self.exhausted_resource().is_none() || self.usable_reserve_bytes() > 0)
+    }
+
+    /// Returns how many bytes one relocation may write on a full disk. It is at most half a segment, because the
+    /// followers have their segment boundaries elsewhere, and may free a segment only after the next relocation.
+    pub(in crate::core) fn relocation_room_bytes(&self) -> u64 {
+        (self.usable_reserve_bytes() * 3 / 4).min(self.log().settings().segment_bytes / 2)
+    }
+
+    /// Returns the preallocated bytes, without a sixteenth of a segment for elections and no-op entries.
+    fn usable_reserve_bytes(&self) -> u64 {
+        self.log().preallocated_bytes().saturating_sub(self.log().settings().segment_bytes / 16)
     }
 
     /// Returns whether the disk works and has space for essential writes, even if the leader rejects client writes.
     pub(in crate::core) fn can_write_essentials(&self) -> bool {
         !self.is_stalled() && (self.exhausted_resource().is_none() || self.log().has_spare())
     }
+}
+
+fn only_deletes_keys(effect: &EntryEffect) -> bool {
+    effect
+        .key_changes()
+        .is_some_and(|change| change.written.iter().all(|it| matches!(it, KeyWrite::Delete { .. })))
 }

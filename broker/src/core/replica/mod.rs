@@ -97,6 +97,8 @@ pub(super) struct Replica {
     peers_with_space_at: BTreeMap<BrokerId, MonotonicTime>,
     /// When this broker's disk became full, if it is full.
     disk_full_since: Option<MonotonicTime>,
+    /// The resource that checkpoints would lack if the state grew.
+    checkpoint_shortage: Option<sequor_protocol::SegmentResourceKind>,
     /// No segment is preallocated before this time.
     next_preallocation_at: MonotonicTime,
     /// Whether the log has ever had its full reserve of preallocated segments.
@@ -159,6 +161,7 @@ impl Replica {
             peers_stalled_at: BTreeMap::new(),
             peers_with_space_at: BTreeMap::new(),
             disk_full_since: None,
+            checkpoint_shortage: None,
             next_preallocation_at: now,
             has_had_reserve,
             expiry_grace_end: now,

@@ -129,7 +129,8 @@ impl SingleNodeBroker {
         let (retention_bounds, _) =
             state.save(&self.disk, &IoPriority::high()).expect("the checkpoint is readable");
         Checkpoint::prune(&self.disk, CHECKPOINTS_KEPT).expect(DISK_NEVER_FAILS);
-        if let Some(removal) = self.core.handle_checkpoint(retention_bounds) {
+        self.core.handle_checkpoint(retention_bounds);
+        if let Some(removal) = self.core.poll_segment_deletion() {
             self.core.handle_segments_removed(removal.run().expect(DISK_NEVER_FAILS));
         }
     }

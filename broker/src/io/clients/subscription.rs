@@ -4,10 +4,11 @@
 //! The subscription notifies the core when QUIC has accepted a chunk. The core prepares the next chunk only while few
 //! are in flight (backpressure). So a client may read arbitrarily slowly as long as its connection is alive.
 
-use std::rc::Rc;
+use std::{collections::VecDeque, rc::Rc, time::Duration};
 
+use bytes::Bytes;
 use quinn::{Connection, SendStream};
-use sequor_protocol::{ProtocolFeature, Rejection, Request, Response, StreamKind, frame};
+use sequor_protocol::{ProtocolFeature, Rejection, Request, RequestId, Response, StreamKind, frame};
 use tokio::{sync::mpsc, time::timeout};
 
 use super::frame_reader::{FrameReader, StreamError, reject};
@@ -21,6 +22,32 @@ use crate::{
 
 /// Maximum number of queued messages from the core: the initial acknowledgement, the deliveries, and a rejection.
 const QUEUE_CAPACITY: usize = 2 + DELIVERIES_AHEAD_MAX;
+/// After a client has read nothing for this long, its pending deliveries are copied. They are slices of mapped
+/// segments, which would otherwise occupy the disk even after their deletion.
+const COPY_DELAY: Duration = Duration::from_millis(500);
+
+/// An encoded message that QUIC has not accepted completely.
+struct PendingFrame {
+    chunks: Vec<Bytes>,
+    is_copied: bool,
+}
+
+impl PendingFrame {
+    /// Encodes a message. A rejection ends the subscription.
+    fn encode(id: RequestId, response: Response) -> Result<Self, Rejection> {
+        let frame = match response {
+            Response::Rejected(rejection) => return Err(rejection),
+            response => frame::encode_response(id, &response)?,
+        };
+        Ok(Self { chunks: frame::coalesce(std::iter::once(frame)), is_copied: false })
+    }
+
+    fn copy_from_log(&mut self) {
+        if !self.is_copied {
+            *self = Self { chunks: vec![self.chunks.concat().into()], is_copied: true };
+        }
+    }
+}
 
 /// Serves a subscription until the client disconnects, or until the core ends it with a rejection.
 pub(in crate::io) async fn serve(
@@ -68,24 +95,32 @@ async fn forward(
     send: &mut SendStream,
 ) -> Result<Option<Rejection>, StreamError> {
     let first = timeout(LAST_RESPONSES_TIMEOUT, responses.recv()).await;
-    let mut next = first.unwrap_or(Some(Response::Rejected(Rejection::Unavailable)));
-    while let Some(response) = next {
-        let frame = match response {
-            Response::Rejected(rejection) => return Ok(Some(rejection)),
-            response => frame::encode_response(caller.id, &response),
-        };
-        match frame {
-            Ok(frame) => send.write_all_chunks(&mut frame::coalesce(std::iter::once(frame))).await?,
+    let encode = |response| PendingFrame::encode(caller.id, response);
+    let mut next = first.unwrap_or(Some(Response::Rejected(Rejection::Unavailable))).map(encode);
+    let mut backlog = VecDeque::new();
+    while let Some(frame) = next {
+        let mut frame = match frame {
+            Ok(frame) => frame,
             Err(rejection) => return Ok(Some(rejection)),
+        };
+        while !frame.chunks.is_empty() {
+            if let Ok(written) = timeout(COPY_DELAY, send.write_chunks(&mut frame.chunks)).await {
+                frame.chunks.drain(..written?.chunks);
+            } else {
+                backlog.extend(std::iter::from_fn(|| responses.try_recv().ok()).map(encode));
+                backlog.iter_mut().flatten().chain([&mut frame]).for_each(PendingFrame::copy_from_log);
+            }
         }
         broker.handle_delivery_sent(caller);
-        let stopped = send.stopped();
-        next = tokio::select! {
-            biased;
-            next = responses.recv() => next,
-            _ = stopped => None,
-            _ = connection.closed() => None,
-        };
+        next = backlog.pop_front();
+        if next.is_none() {
+            next = tokio::select! {
+                biased;
+                response = responses.recv() => response.map(encode),
+                _ = send.stopped() => None,
+                _ = connection.closed() => None,
+            };
+        }
     }
     Ok(None)
 }

@@ -18,7 +18,7 @@ use rustix::{
 };
 use sequor_protocol::{
     CdcProgress, CertificateKind, ConnectionRejectReason, GROUP_OFFSET_PREFIX, GroupLag, KeyRange,
-    LimitedResourceKind, RaftRole, ResourceUsage,
+    LimitedResourceKind, LogPinHolder, RaftRole, ResourceUsage,
 };
 use sequor_state::topics::topic::Topic;
 
@@ -196,7 +196,17 @@ impl MetricsBuilder {
             "Absolute offset of the local clock from the time that the brokers agree on.",
             snapshot.clock.ahead_ms.unsigned_abs() / 1000,
         );
-        let usage = snapshot.state.0.usage();
+        let pinned = LogPinHolder::LABELS.map(|label| {
+            let pins = snapshot.retention.pins.iter().filter(|pin| pin.holder.label() == label);
+            ([("holder", label.to_owned())], pins.map(|pin| pin.bytes).max().unwrap_or(0))
+        });
+        self.gauge(
+            "sequor_log_pinned_bytes",
+            "Size of the log segments that each kind of holder keeps.",
+            pinned,
+        );
+        let mut usage = snapshot.state.0.usage();
+        usage.push(snapshot.checkpoint_usage.clone());
         let all = |value: fn(&ResourceUsage) -> u64| {
             let label = |usage: &ResourceUsage| {
                 let of = match usage.of {
@@ -208,6 +218,7 @@ impl MetricsBuilder {
                     LimitedResourceKind::Fences => "fences",
                     LimitedResourceKind::IdempotencyKeys => "idempotency_keys",
                     LimitedResourceKind::KeyBytes => "key_bytes",
+                    LimitedResourceKind::CheckpointBytes => "checkpoint_bytes",
                     _ => "others",
                 };
                 let client = usage.client.clone().unwrap_or_default();

@@ -7,7 +7,7 @@ use std::{
 
 use sequor_protocol::{
     BrokerId, BrokerStatus, CertificateExpiry, ClockStatus, ClusterId, ConnectionRejectReason,
-    ConnectionStats, DiskSpace, Offset, OperationPanicCount,
+    ConnectionStats, DiskSpace, Offset, OperationPanicCount, ResourceUsage, RetentionStatus,
 };
 use sequor_state::state_machine::StateMachine;
 use tokio::sync::watch;
@@ -32,6 +32,8 @@ pub(in crate::io) struct StatusSnapshot {
     pub(in crate::io) clock: ClockStatus,
     pub(in crate::io) panics: Vec<OperationPanicCount>,
     pub(in crate::io) is_checkpoint_failing: bool,
+    pub(in crate::io) checkpoint_usage: ResourceUsage,
+    pub(in crate::io) retention: RetentionStatus,
     /// The applied state, and the log time in milliseconds.
     pub(in crate::io) state: (StateMachine, u64),
     /// Whether entries committed more than `APPLY_LAG_MAX` ago are still unapplied.

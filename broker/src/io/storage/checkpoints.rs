@@ -1,7 +1,7 @@
 //! Writes the checkpoints of a running broker, and loads the newest usable one at startup.
 //!
 //! A checkpoint holds the state machine after one entry. At startup the broker loads it and applies only the later
-//! entries. The log retains what the older of two checkpoints needs (`retention.rs` in the core). So a checkpoint that
+//! entries. The log retains what the older of two checkpoints needs (`log_pins.rs` in the core). So a checkpoint that
 //! cannot be written or read only makes the next start slower. If all checkpoints are lost, the broker fetches one from
 //! a peer (`repair.rs`). A checkpoint also holds a table of the old log segments, so that startup need not read them
 //! either.
@@ -12,16 +12,24 @@
 //!
 //! The driver takes an immutable copy of the state, which copies only a few pointers. A dedicated thread writes that
 //! copy to disk.
+//!
+//! A trim frees nothing without checkpoints, so the broker stops accepting writes before it could not write them:
+//!
+//! - It holds the disk space for the next checkpoints in a reserve file, and its disk is full when that cannot grow.
+//! - `checkpoint_bytes_max` is at most a quarter of what a checkpoint file can hold.
 
 use std::{io, sync::Arc};
 
+use sequor_protocol::{LimitedResourceKind, ResourceUsage, SegmentResourceKind};
 use sequor_wal::{
-    Checkpoint, CheckpointError, DeleteSegmentsTask, Disk, Index, IoPriority, SyncError, has_log,
+    Checkpoint, CheckpointError, DeleteSegmentsTask, Disk, Index, IoPriority, OsResource, SyncError, has_log,
     sections_file::MultiSectionFileError,
 };
 
 use crate::{
-    core::{BrokerCore, CHECKPOINTS_KEPT, CoreStartupState, LogRetentionBounds, SaveCheckpointError},
+    core::{
+        BrokerCore, CHECKPOINTS_KEPT, CoreStartupState, SaveCheckpointError, StatePins, time::MonotonicTime,
+    },
     io::{
         DataDirError,
         error_chain::with_causes,
@@ -39,19 +47,32 @@ const CHECKPOINTS_PER_WINDOW: u64 = 16;
 /// Between two checkpoints, the log must grow by this multiple of the last checkpoint's size, so that a large state is
 /// written less often.
 const LOG_TO_CHECKPOINT_SIZE_RATIO: u64 = 2;
+/// A checkpoint that only serves to free space waits this many microseconds per byte of the last one, unless clients
+/// wait for the space. Such checkpoints therefore take about 1 MB/s.
+const PAUSE_US_PER_BYTE: u64 = 1;
+/// Interval at which a failed checkpoint or reservation is retried, in microseconds.
+const RETRY_US: u64 = 1_000_000;
+/// The reserve has a multiple of this many bytes.
+const RESERVE_STEP_BYTES: u64 = 1 << 20;
 
-/// Schedules a checkpoint after a number of entries or bytes of log, and immediately if a checkpoint is corrupt.
+/// Schedules checkpoints, keeps the disk space for them, and deletes the segments that they have made unnecessary.
 #[derive(Debug)]
 pub(in crate::io) struct Checkpointer {
     worker: WorkerThread<CheckpointTask>,
     disk: Arc<dyn Disk>,
     interval_entries: u64,
-    /// The index of the newest checkpoint, or of the one being written.
-    newest_index: Index,
-    /// The total bytes that this broker had written to the log when it started the newest checkpoint.
-    log_bytes_at_checkpoint: u64,
-    /// The size of the last checkpoint in bytes.
-    checkpoint_bytes: u64,
+    bytes_max: u64,
+    /// The newest checkpoint on disk.
+    newest: CheckpointMark,
+    /// The checkpoint that is being written, with its priority.
+    in_progress: Option<(CheckpointMark, IoPriority)>,
+    /// The sizes of the checkpoints on disk in bytes, newest first. An unknown size is 0.
+    sizes: [u64; CHECKPOINTS_KEPT],
+    /// When the last checkpoint succeeded or failed.
+    finished_at: MonotonicTime,
+    reserved_bytes: u64,
+    /// When the reserve last failed to grow, unless it has been resized since.
+    reserve_failed_at: Option<MonotonicTime>,
     is_busy: bool,
     /// Whether a checkpoint on disk is corrupt.
     has_corrupt: bool,
@@ -59,12 +80,34 @@ pub(in crate::io) struct Checkpointer {
     pub(in crate::io) error: Option<String>,
 }
 
-/// The initial settings and state of the checkpointer: the disk, the interval in entries, and the newest index.
+/// The counters of the core at a checkpoint.
+#[derive(Clone, Copy, Debug, Default)]
+struct CheckpointMark {
+    index: Index,
+    log_bytes: u64,
+    state_growth_bytes: u64,
+}
+
+impl CheckpointMark {
+    fn of(core: &BrokerCore) -> Self {
+        Self {
+            index: core.applied_index(),
+            log_bytes: core.log().counters().block_bytes,
+            state_growth_bytes: core.state_growth_bytes(),
+        }
+    }
+}
+
+/// The settings of the checkpointer, and the checkpoint that the broker has started from.
 #[derive(Debug)]
 pub(in crate::io) struct CheckpointSchedule {
     pub(in crate::io) disk: Arc<dyn Disk>,
     pub(in crate::io) interval_entries: u64,
+    pub(in crate::io) bytes_max: u64,
+    /// Whether `keep_bytes` is set. Checkpoints then cannot wait for an idle CPU, because the log grows meanwhile.
+    pub(in crate::io) has_size_limit: bool,
     pub(in crate::io) newest_index: Index,
+    pub(in crate::io) newest_bytes: u64,
     /// Whether a checkpoint on disk cannot be read.
     pub(in crate::io) has_corrupt: bool,
 }
@@ -74,19 +117,31 @@ impl Checkpointer {
         schedule: CheckpointSchedule,
         on_failure: DiskFailurePolicy,
     ) -> io::Result<Self> {
-        let CheckpointSchedule { disk, interval_entries: every, newest_index: newest, has_corrupt } =
-            schedule;
         Ok(Self {
-            worker: WorkerThread::start(on_failure)?,
-            disk,
-            interval_entries: every,
-            newest_index: newest,
-            log_bytes_at_checkpoint: 0,
-            checkpoint_bytes: 0,
+            worker: WorkerThread::start_with_priority(on_failure, schedule.has_size_limit)?,
+            disk: schedule.disk,
+            interval_entries: schedule.interval_entries,
+            bytes_max: schedule.bytes_max,
+            newest: CheckpointMark { index: schedule.newest_index, ..CheckpointMark::default() },
+            in_progress: None,
+            sizes: [schedule.newest_bytes, 0],
+            finished_at: MonotonicTime(0),
+            reserved_bytes: 0,
+            reserve_failed_at: None,
             is_busy: false,
-            has_corrupt,
+            has_corrupt: schedule.has_corrupt,
             error: None,
         })
+    }
+
+    /// Returns the size of the newest checkpoint, and its limit.
+    pub(in crate::io) fn usage(&self) -> ResourceUsage {
+        ResourceUsage {
+            of: LimitedResourceKind::CheckpointBytes,
+            client: None,
+            count: self.sizes[0],
+            limit: self.bytes_max,
+        }
     }
 
     /// Records that a checkpoint on disk is corrupt. From now on, the log must retain what the remaining checkpoints
@@ -101,65 +156,126 @@ impl Checkpointer {
         let of_window =
             core.retention_policy().bytes.map_or(u64::MAX, |bytes| bytes / CHECKPOINTS_PER_WINDOW);
         let interval = of_window.max(core.log().settings().segment_bytes).min(CHECKPOINT_INTERVAL_BYTES);
-        interval.max(self.checkpoint_bytes * LOG_TO_CHECKPOINT_SIZE_RATIO)
+        interval.max(self.sizes[0] * LOG_TO_CHECKPOINT_SIZE_RATIO)
     }
 
-    /// Handles the results of the checkpoint thread, deletes log segments that are no longer needed, and starts a
-    /// checkpoint if one is due.
-    pub(in crate::io) fn poll(&mut self, core: &mut BrokerCore) {
-        while let Some(report) = self.worker.try_next_result() {
+    /// Handles the result of the checkpoint thread, and gives it the next task that is due.
+    pub(in crate::io) fn poll(&mut self, now: MonotonicTime, core: &mut BrokerCore) {
+        let mut has_just_reserved = false;
+        while let Some(result) = self.worker.try_next_result() {
             self.is_busy = false;
-            let (needs, bytes) = match report {
-                Ok(CheckpointOutcome::Saved { retention_bounds: needs, bytes }) => (needs, bytes),
-                Ok(CheckpointOutcome::Removed { segments }) => {
-                    core.handle_segments_removed(segments);
-                    continue;
-                }
-                Ok(CheckpointOutcome::Failed(error)) => {
-                    self.error = Some(error);
-                    continue;
-                }
-                Err(_) => continue,
-            };
-            self.error = None;
-            self.checkpoint_bytes = bytes;
-            if let Some(removal) = core.handle_checkpoint(needs) {
-                self.submit(CheckpointTask::Remove(removal));
+            if let Ok(outcome) = result {
+                has_just_reserved = matches!(outcome, CheckpointOutcome::Reserved { .. });
+                self.handle_outcome(now, core, outcome);
             }
         }
-        let written = core.log().counters().block_bytes;
-        let every = if written >= self.log_bytes_at_checkpoint + self.interval_bytes(core) {
-            1
-        } else {
-            self.interval_entries
-        };
-        let (newest, every) = if self.has_corrupt { (0, 1) } else { (self.newest_index, every) };
-        if self.is_busy || !core.is_checkpoint_due(newest, every) {
+        if let Some((started, priority)) = &self.in_progress {
+            // A throttled checkpoint must not let the log outgrow its size limit.
+            let is_overtaken = core.retention_policy().bytes.is_some()
+                && core.log().counters().block_bytes >= started.log_bytes + self.interval_bytes(core);
+            priority.set_high(is_overtaken || core.is_reclaim_urgent());
+        }
+        if self.is_busy {
             return;
         }
-        (self.newest_index, self.log_bytes_at_checkpoint) = (core.applied_index(), written);
-        let first = std::mem::take(&mut self.has_corrupt).then(|| core.initial_checkpoint().into());
-        match core.freeze() {
-            Ok(state) => {
-                let priority = if core.needs_checkpoint_to_free_space() {
-                    IoPriority::high()
-                } else {
-                    IoPriority::default()
-                };
-                self.submit(CheckpointTask::Save {
-                    state: state.into(),
-                    disk: Arc::clone(&self.disk),
-                    priority,
-                    initial_checkpoint: first,
-                });
-            }
-            Err(error) => tracing::warn!(error = with_causes(&error), "cannot write a checkpoint"),
+        let task = core.poll_segment_deletion().map(CheckpointTask::Remove);
+        // A reserve that grows with each entry must not keep the thread from writing a checkpoint.
+        let task = task.or_else(|| self.due_reservation(now, core).filter(|_| !has_just_reserved));
+        if let Some(task) = task.or_else(|| self.due_checkpoint(now, core)) {
+            self.worker.submit(task);
+            self.is_busy = true;
         }
     }
 
-    fn submit(&mut self, task: CheckpointTask) {
-        self.worker.submit(task);
-        self.is_busy = true;
+    fn handle_outcome(&mut self, now: MonotonicTime, core: &mut BrokerCore, outcome: CheckpointOutcome) {
+        let started = self.in_progress.take();
+        match outcome {
+            CheckpointOutcome::Saved { pins, bytes } => {
+                self.newest = started.expect("a checkpoint was in progress").0;
+                self.sizes = [bytes, self.sizes[0]];
+                self.finished_at = now;
+                self.error = None;
+                core.handle_checkpoint(pins);
+            }
+            CheckpointOutcome::Failed(error) => {
+                if self.error.is_none() {
+                    tracing::warn!(
+                        error,
+                        "cannot write a checkpoint; the next start will replay more of the log"
+                    );
+                }
+                self.finished_at = now;
+                self.error = Some(error);
+            }
+            CheckpointOutcome::Removed { segments } => core.handle_segments_removed(segments),
+            CheckpointOutcome::Reserved { bytes } => {
+                self.reserved_bytes = bytes;
+                self.reserve_failed_at = None;
+            }
+            CheckpointOutcome::NoSpace => self.reserve_failed_at = Some(now),
+        }
+        let too_large = (self.sizes[0] >= self.bytes_max).then_some(SegmentResourceKind::Checkpoint);
+        core.set_checkpoint_shortage(
+            now,
+            self.reserve_failed_at.map(|_| SegmentResourceKind::Disk).or(too_large),
+        );
+    }
+
+    /// Returns an estimate of the bytes by which the next checkpoint is larger than the newest one.
+    fn growth_bytes(&self, core: &BrokerCore) -> u64 {
+        core.state_growth_bytes() - self.newest.state_growth_bytes
+    }
+
+    /// Returns a task that resizes the reserve, if the state has grown or shrunk. A new checkpoint is written before
+    /// the oldest one is deleted. The reserve has a margin of a quarter, because it follows the state with a delay.
+    fn due_reservation(&self, now: MonotonicTime, core: &BrokerCore) -> Option<CheckpointTask> {
+        let next_bytes = self.sizes[0] + self.growth_bytes(core);
+        let needed = next_bytes + self.sizes.iter().map(|size| next_bytes.saturating_sub(*size)).sum::<u64>();
+        let bytes = (needed + needed / 4).next_multiple_of(RESERVE_STEP_BYTES) + RESERVE_STEP_BYTES;
+        let is_due =
+            self.reserve_failed_at.map_or(bytes != self.reserved_bytes, |at| now.since(at) >= RETRY_US);
+        is_due.then(|| CheckpointTask::Reserve { disk: Arc::clone(&self.disk), bytes })
+    }
+
+    fn is_checkpoint_due(&self, now: MonotonicTime, core: &BrokerCore) -> bool {
+        let idle_us = now.since(self.finished_at);
+        if self.error.is_some() && idle_us < RETRY_US {
+            return false;
+        }
+        if self.has_corrupt {
+            return core.is_checkpoint_due(0, 1);
+        }
+        let current = CheckpointMark::of(core);
+        let pause_us = self.sizes[0] * PAUSE_US_PER_BYTE;
+        // Only a checkpoint shows whether the state is near its limit, or below it again.
+        let is_size_uncertain = match self.bytes_max.saturating_sub(self.sizes[0]) {
+            0 => idle_us >= pause_us / 16,
+            room => self.growth_bytes(core) >= (room / 2).max(self.bytes_max / 16),
+        };
+        if is_size_uncertain
+            || current.index - self.newest.index >= self.interval_entries
+            || current.log_bytes - self.newest.log_bytes >= self.interval_bytes(core)
+        {
+            return core.is_checkpoint_due(self.newest.index, 1);
+        }
+        (idle_us >= pause_us || core.is_reclaim_urgent())
+            && core.is_checkpoint_due(self.newest.index, u64::MAX)
+    }
+
+    fn due_checkpoint(&mut self, now: MonotonicTime, core: &mut BrokerCore) -> Option<CheckpointTask> {
+        let state = match self.is_checkpoint_due(now, core).then(|| core.freeze())? {
+            Ok(state) => state.into(),
+            Err(error) => {
+                self.handle_outcome(now, core, CheckpointOutcome::Failed(with_causes(&error)));
+                return None;
+            }
+        };
+        let priority = IoPriority::default();
+        priority.set_high(core.is_reclaim_urgent());
+        self.in_progress = Some((CheckpointMark::of(core), priority.clone()));
+        let initial_checkpoint =
+            std::mem::take(&mut self.has_corrupt).then(|| core.initial_checkpoint().into());
+        Some(CheckpointTask::Save { state, disk: Arc::clone(&self.disk), priority, initial_checkpoint })
     }
 }
 
@@ -177,17 +293,23 @@ enum CheckpointTask {
     },
     /// Deletes segments.
     Remove(DeleteSegmentsTask),
+    /// Resizes the reserve file.
+    Reserve { disk: Arc<dyn Disk>, bytes: u64 },
 }
 
 /// The result of a task of the checkpoint thread.
 #[derive(Debug)]
 enum CheckpointOutcome {
     /// A checkpoint of `bytes` bytes was written.
-    Saved { retention_bounds: LogRetentionBounds, bytes: u64 },
+    Saved { pins: StatePins, bytes: u64 },
     /// `segments` segment files were deleted.
     Removed { segments: u64 },
     /// The checkpoint could not be written, for the given reason.
     Failed(String),
+    /// The reserve has `bytes` bytes.
+    Reserved { bytes: u64 },
+    /// The disk has no space for a larger reserve.
+    NoSpace,
 }
 
 impl BlockingTask for CheckpointTask {
@@ -200,6 +322,15 @@ impl BlockingTask for CheckpointTask {
             Self::Save { state, disk, priority, initial_checkpoint: first } => {
                 (state, &**disk, priority, first)
             }
+            Self::Reserve { disk, bytes } => {
+                if let Err(error) = disk.reserve(*bytes) {
+                    if OsResource::from_error(&error) == Some(OsResource::Disk) {
+                        return Ok(CheckpointOutcome::NoSpace);
+                    }
+                    tracing::warn!(error = with_causes(&error), "cannot reserve disk space for checkpoints");
+                }
+                return Ok(CheckpointOutcome::Reserved { bytes: *bytes });
+            }
             Self::Remove(removal) => {
                 let segments = removal.run()?;
                 tracing::info!(segments, "deleted log segments that are no longer needed");
@@ -207,17 +338,13 @@ impl BlockingTask for CheckpointTask {
             }
         };
         let save = || -> Result<CheckpointOutcome, SaveCheckpointError> {
-            let (needs, bytes) = state.save(disk, priority)?;
+            let (pins, bytes) = state.save(disk, priority)?;
             first.as_ref().map_or(Ok(()), |first| replace_corrupt(disk, state.index(), first))?;
             Checkpoint::prune(disk, CHECKPOINTS_KEPT)?;
             tracing::debug!(index = state.index(), bytes, "wrote a checkpoint");
-            Ok(CheckpointOutcome::Saved { retention_bounds: needs, bytes })
+            Ok(CheckpointOutcome::Saved { pins, bytes })
         };
-        Ok(save().unwrap_or_else(|error| {
-            let error = with_causes(&error);
-            tracing::warn!(error, "cannot write a checkpoint; the next start will replay more of the log");
-            CheckpointOutcome::Failed(error)
-        }))
+        Ok(save().unwrap_or_else(|error| CheckpointOutcome::Failed(with_causes(&error))))
     }
 }
 
@@ -247,6 +374,8 @@ fn describe(error: &CheckpointError) -> String {
 /// The state that a broker starts from.
 pub(in crate::io) struct LoadedCheckpoint {
     pub(in crate::io) start: CoreStartupState,
+    /// The size of the checkpoint in bytes.
+    pub(in crate::io) bytes: u64,
     /// Whether a newer checkpoint could not be read.
     pub(in crate::io) has_corrupt: bool,
 }
@@ -259,12 +388,16 @@ pub(in crate::io) struct LoadedCheckpoint {
 pub(in crate::io) fn load_newest(disk: &dyn Disk) -> Result<LoadedCheckpoint, DataDirError> {
     let mut has_corrupt = false;
     for index in Checkpoint::list(disk)? {
-        let read = || -> Result<CoreStartupState, DataDirError> {
+        let read = || -> Result<LoadedCheckpoint, DataDirError> {
             let checkpoint = Checkpoint::load(disk, index)?.ok_or(DataDirError::NoCheckpoint)?;
-            Ok(CoreStartupState::from_checkpoint(&checkpoint)?)
+            Ok(LoadedCheckpoint {
+                start: CoreStartupState::from_checkpoint(&checkpoint)?,
+                bytes: checkpoint.bytes(),
+                has_corrupt,
+            })
         };
         match read() {
-            Ok(start) => return Ok(LoadedCheckpoint { start, has_corrupt }),
+            Ok(loaded) => return Ok(loaded),
             Err(error) if index > 0 => {
                 has_corrupt = true;
                 let error = match &error {

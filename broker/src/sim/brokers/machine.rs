@@ -578,11 +578,11 @@ impl SimMachine {
                 && Checkpoint::prune(&self.disk, CHECKPOINTS_KEPT).is_ok()
             {
                 self.newest_checkpoint = state.index();
-                let removal = core.handle_checkpoint(retention_bounds);
-                if let Some(removal) = removal {
-                    core.handle_segments_removed(removal.run()?);
-                }
+                core.handle_checkpoint(retention_bounds);
             }
+        }
+        if let Some(deletion) = core.poll_segment_deletion() {
+            core.handle_segments_removed(deletion.run()?);
         }
         for task in self.preallocate_tasks.drain(..) {
             core.handle_preallocated(local, task.run()?);

@@ -1,5 +1,6 @@
 //! Checkers that verify the invariants of the brokers after each event.
 
+pub(super) mod disk_usage;
 pub(super) mod flow_control;
 pub(super) mod invariants;
 pub(super) mod membership_history;

@@ -129,6 +129,7 @@ impl Operation {
             | Self::RaiseFeatureLevel(_)
             | Self::Commit(_)
             | Self::RelocateValues(_)
+            | Self::RelocateChanges(_)
             | Self::RelocateRecords(_)
             | Self::SplitExtent(_)
             | Self::TrimTopic(_)

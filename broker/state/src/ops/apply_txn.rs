@@ -52,11 +52,7 @@ impl WriteOp for Commit {
     }
 
     fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
-        let bytes = self.written.iter().map(|written| match written {
-            KeyWrite::Put { bytes, .. } => u64::from(*bytes),
-            KeyWrite::Delete { .. } => 0,
-        });
-        let is_valid = bytes.sum::<u64>() == tail.len() as u64;
+        let is_valid = self.written.iter().map(KeyWrite::value_bytes).sum::<usize>() == tail.len();
         (self.values, self.values_at) = (tail, at);
         is_valid
     }

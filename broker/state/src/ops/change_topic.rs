@@ -44,7 +44,7 @@ impl WriteOp for ChangeTopicRequest {
         let oldest = state.topics.get(&self.name).and_then(|topic| topic.oldest());
         if oldest.is_some_and(|oldest| oldest.first_log_offset < state.first) {
             // Only this topic may have kept the oldest segments.
-            (state.last_reclaim_index, state.is_reclaim_urgent) = (state.index, true);
+            state.request_urgent_reclaim();
         }
         match self.change {
             TopicChange::Create(retention) => state.topics.create(&self.name, retention),

@@ -35,9 +35,10 @@ mod open_session;
 mod query_or_abort_sequence;
 mod raise_feature_level;
 mod range;
+mod relocate_changes;
 mod relocate_records;
+mod relocate_values;
 mod retire_producer;
-mod rewrite_live_values;
 mod split_extent;
 mod subscribe;
 mod trim;
@@ -55,8 +56,9 @@ pub use leave_joint_consensus::LeaveJoint;
 pub use open_session::AssignedSessionId;
 pub use query_or_abort_sequence::FirstAbortedSequence;
 pub use raise_feature_level::RaiseFeatureLevel;
+pub use relocate_changes::RelocateChanges;
 pub use relocate_records::RelocateRecords;
-pub use rewrite_live_values::{RelocateValues, RelocatedKey};
+pub use relocate_values::{RelocateValues, RelocatedKey};
 use sequor_protocol::{
     AnnotateRequest, ChangeMemberRequest, ChangeTopicRequest, Epoch, GetEndRequest, KeepAliveRequest,
     ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
@@ -401,6 +403,7 @@ macro_rules! operations {
                 match self {
                     Self::Commit(logged) => logged.op.values_at = end - logged.op.values.len(),
                     Self::RelocateValues(logged) => logged.op.values_at = end - logged.op.values.len(),
+                    Self::RelocateChanges(logged) => logged.op.values_at = end - logged.op.values.len(),
                     Self::RelocateRecords(logged) => logged.op.batches_at = end - logged.op.batches.len(),
                     Self::Append(logged) => logged.op.at = end - logged.op.stored_bytes(),
                     _ => {}
@@ -442,14 +445,22 @@ macro_rules! operations {
 }
 
 /// The change that an effect makes to keys.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct KeyChanges<'a> {
     /// The revision before the change.
     pub prev_revision: Revision,
     /// The writes to keys, in order. Never empty.
     pub written: &'a [KeyWrite],
     /// The concatenated values.
-    pub values: &'a Bytes,
+    pub values: Bytes,
+}
+
+impl KeyChanges<'_> {
+    /// Returns the encoded size of the writes and their values, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        size_of(&self.written) + self.values.len()
+    }
 }
 
 impl EntryEffect {
@@ -461,13 +472,14 @@ impl EntryEffect {
     /// Returns the changes that this effect makes to keys, if any.
     #[must_use]
     pub fn key_changes(&self) -> Option<KeyChanges<'_>> {
-        static NONE: Bytes = Bytes::new();
         let change = match self {
-            Self::Commit(done) => {
-                KeyChanges { prev_revision: done.op.at, written: &done.op.written, values: &done.op.values }
-            }
+            Self::Commit(done) => KeyChanges {
+                prev_revision: done.op.at,
+                written: &done.op.written,
+                values: done.op.values.clone(),
+            },
             Self::EndSession(done) => {
-                KeyChanges { prev_revision: done.op.at, written: &done.op.deleted, values: &NONE }
+                KeyChanges { prev_revision: done.op.at, written: &done.op.deleted, values: Bytes::new() }
             }
             _ => return None,
         };
@@ -480,7 +492,7 @@ operations! {
         OpenSession(OpenSessionRequest) KeepAlive(KeepAliveRequest) Retain(RetainRequest)
         Trim(TrimRequest) ChangeMember(ChangeMemberRequest) ChangeTopic(ChangeTopicRequest);
     internal: EndSession RaiseFeatureLevel Commit RelocateValues LeaveJoint ExtendSessions TrimTopic RelocateRecords
-        SplitExtent;
+        SplitExtent RelocateChanges;
     reads: GetEnd(GetEndRequest) Resolve(ResolveRequest) ListProducers(ListProducersRequest)
         Subscribe(SubscribeRequest) Range(RangeRequest) Watch(WatchRequest)
         Retain(RetainRequest) ListLeases(ListLeasesRequest) ListFences(ListFencesRequest)

@@ -19,9 +19,7 @@ impl WriteOp for TrimRequest {
         if self.before > state.end {
             return Err(state.out_of_range(None, self.before));
         }
-        // With `reclaim_now`, log an entry even if nothing is trimmed. A broker deletes segments only once two
-        // checkpoints cover them, and it needs a new entry for each checkpoint. A client can repeat the request until
-        // all brokers have both.
+        // With `reclaim_now`, log an entry even if nothing is trimmed, so that the brokers free what they can by now.
         Ok(match self.before > state.trim_target || self.reclaim_now {
             true => WriteEvaluation::Write(()),
             false => WriteEvaluation::AlreadyApplied(Response::Trim(TrimResponse { first: state.first })),
@@ -31,7 +29,10 @@ impl WriteOp for TrimRequest {
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         state.trim_target = state.trim_target.max(self.before);
         state.advance_first();
-        state.is_reclaim_urgent = self.reclaim_now;
+        match self.reclaim_now {
+            true => state.request_urgent_reclaim(),
+            false => state.urgent_reclaim_until_ms = 0,
+        }
         Response::Trim(TrimResponse { first: state.first })
     }
 }

@@ -17,8 +17,8 @@ pub struct BrokerHealth {
     /// The usage of each cluster limit, as known to this broker. Of the storage quotas, it includes only the [fullest
     /// ones](crate::limits::STATUS_QUOTAS_MAX). The metrics have all of them.
     pub usage: Vec<ResourceUsage>,
-    /// The reason why the oldest log segment cannot be deleted.
-    pub retention_reason: SegmentRetentionReason,
+    /// What keeps the broker's log segments on its disk.
+    pub retention: RetentionStatus,
     /// The cluster time, and the offset of the broker's clock.
     pub clock: ClockStatus,
     /// The connected clients, and the rejected clients and peers.
@@ -42,7 +42,7 @@ pub struct OperationPanicCount {
     pub count: u64,
 }
 
-/// A system resource that a broker needs for each log segment.
+/// A resource that a broker needs for its log to grow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -53,6 +53,8 @@ pub enum SegmentResourceKind {
     Files,
     /// Address space for memory maps.
     Memory,
+    /// Room in a checkpoint, below `checkpoint_bytes_max`.
+    Checkpoint,
 }
 
 /// The connected clients of a broker, and its rejected connections.
@@ -115,17 +117,64 @@ impl ClockStatus {
     pub const SKEW_THRESHOLD_MS: u64 = 5000;
 }
 
-/// The reason why a broker retains its oldest log segment.
+/// What keeps the log segments of one broker on its disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetentionStatus {
+    /// The holders that keep at least one segment. Those of keys and topics are as of the newest checkpoint.
+    pub pins: Vec<LogPin>,
+    /// Whether the broker is relocating data, writing checkpoints or deleting segments in order to free space.
+    pub is_reclaiming: bool,
+    /// Whether the broker has a checkpoint and the log that it needs. A backup and a snapshot require that.
+    pub has_usable_checkpoint: bool,
+}
+
+/// The part of a broker's log that one holder keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SegmentRetentionReason {
-    /// The segment has readable records, or is the active segment.
-    Readers,
-    /// The segment has key changes that watchers can still request. See [`RetainRequest`](super::RetainRequest).
-    Changes,
-    /// The segment holds current values of keys or records that a topic keeps, and too many to relocate.
+pub struct LogPin {
+    /// What needs the segments.
+    pub holder: LogPinHolder,
+    /// The size of the segments in bytes. All holders but [`LogPinHolder::Records`] count only segments without
+    /// readable records of the log, and several holders can keep the same ones.
+    pub bytes: u64,
+}
+
+/// Something that needs old log entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LogPinHolder {
+    /// The records that are not trimmed, and the active segment.
+    Records,
+    /// The changes and old values of keys that clients can still read. See [`RetainRequest`](super::RetainRequest).
+    KeyHistory,
+    /// The current values of keys.
     Values,
-    /// The broker must write more checkpoints before it can delete the segment.
+    /// The records that topics keep after the log was trimmed.
+    Topics,
+    /// The checkpoints from which the broker could restart.
     Checkpoints,
+    /// A snapshot that this broker is receiving.
+    Snapshot(BrokerId),
+    /// A backup in progress.
+    Backup,
+}
+
+impl LogPinHolder {
+    /// The results of [`LogPinHolder::label`].
+    pub const LABELS: [&str; 7] =
+        ["records", "key_history", "values", "topics", "checkpoints", "snapshot", "backup"];
+
+    /// Returns the name of this kind of holder in metrics.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Records => "records",
+            Self::KeyHistory => "key_history",
+            Self::Values => "values",
+            Self::Topics => "topics",
+            Self::Checkpoints => "checkpoints",
+            Self::Snapshot(_) => "snapshot",
+            Self::Backup => "backup",
+        }
+    }
 }
 
 /// Whether a broker is ready to take part in writes, or what it is waiting for.

@@ -50,8 +50,8 @@ pub use get_status::{
 };
 pub use health::{
     BrokerHealth, BrokerReadiness, CertificateExpiry, CertificateKind, ClockStatus, ConnectionRejectReason,
-    ConnectionStats, DiskSpace, OperationPanicCount, RejectedClientStats, RejectedPeer, SegmentResourceKind,
-    SegmentRetentionReason,
+    ConnectionStats, DiskSpace, LogPin, LogPinHolder, OperationPanicCount, RejectedClientStats, RejectedPeer,
+    RetentionStatus, SegmentResourceKind,
 };
 pub use keep_alive::{KeepAliveRequest, KeepAliveResponse};
 pub use key_version_retention::{RetainRequest, RetainResponse};

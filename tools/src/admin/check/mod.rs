@@ -7,6 +7,7 @@
 
 mod cdc_captures;
 mod connections;
+pub(crate) mod disk_space;
 mod finding;
 mod groups;
 mod jobs;
@@ -36,7 +37,6 @@ use sequor_client::{
     BrokerConnectionError, CarrierKind, Client, ConnectError, RelayRoute,
     protocol::{
         BrokerHealth, BrokerId, BrokerReadiness, CertificateKind, Member, OperationPanicCount, ResourceUsage,
-        SegmentRetentionReason,
     },
 };
 use serde::Serialize;
@@ -149,7 +149,6 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
                     Err(error) => return Err(error),
                 }
             }
-            findings.extend(healths.values().find_map(|health| check_retention(health.retention_reason)));
             healthy_summary(&rows) + &describe_relays(&client.health().borrow().relays)
         }
         // Without valid credentials or a broker address, the cluster's status is unknown.
@@ -304,7 +303,9 @@ fn check_health_reports(
     let leader = cluster_status::leader(rows).ok();
     let rejected = connections::check_peers(rows, healths);
     let mut findings: Vec<_> = rejected.values().cloned().collect();
+    findings.extend(leader.and_then(|leader| disk_space::check_write_quorum(rows, healths, leader)));
     for (id, health) in healths {
+        findings.extend(disk_space::check_transfer_source(*id, health));
         findings.extend(connections::check_clients(*id, &health.connections));
         findings.extend(check_failures(*id, health));
         findings.extend(health.starvation_delay_ms.map(|delay_ms| starvation_finding(*id, delay_ms)));
@@ -313,10 +314,12 @@ fn check_health_reports(
         if !rows.iter().any(|row| row.id == *id && !row.reachable) && !rejected.contains_key(id) {
             findings.extend(check_readiness(*id, health.readiness, severity_for_broker, leader.is_some()));
         }
-        if let Some(disk_space) = health.disk_space
-            && u128::from(disk_space.free) * 100 < u128::from(disk_space.size) * u128::from(args.disk_free)
-            && !matches!(health.readiness, BrokerReadiness::Full(_))
-        {
+        let is_full = matches!(health.readiness, BrokerReadiness::Full(_));
+        let low_space = health.disk_space.filter(|space| {
+            u128::from(space.free) * 100 < u128::from(space.size) * u128::from(args.disk_free)
+        });
+        findings.extend(disk_space::check_pins(*id, health, is_full || low_space.is_some()));
+        if let Some(disk_space) = low_space.filter(|_| !is_full) {
             let free = u128::from(disk_space.free) * 100 / u128::from(disk_space.size.max(1));
             let message =
                 format!("the disk of broker {id} has {free} % free ({} MiB)", disk_space.free >> 20);
@@ -353,15 +356,6 @@ fn check_health_reports(
     findings.extend(reference.into_iter().flat_map(|health| &health.usage).filter_map(check_usage));
 
     findings
-}
-
-/// Reports trimmed segments that the brokers cannot delete yet. That needs no action while the disks have space.
-fn check_retention(reason: SegmentRetentionReason) -> Option<Finding> {
-    let message = "trimmed segments are still on disk: records that topics keep, or values of keys, fill more \
-         than half of them";
-    let advice = "the leader relocates those once that frees twice their size. To free the space now, trim a \
-         topic: see `sequor topic list`";
-    (reason == SegmentRetentionReason::Values).then(|| Finding::new(Severity::Ok, message, advice))
 }
 
 /// Reports the operations that panicked in a broker, and a failed checkpoint.
@@ -500,7 +494,7 @@ pub(crate) fn now_s() -> u64 {
 mod tests {
     use sequor_client::protocol::{
         CertificateExpiry, ClockStatus, ConnectionStats, DiskSpace, LimitedResourceKind, RaftRole,
-        SegmentResourceKind, SegmentRetentionReason,
+        RetentionStatus, SegmentResourceKind,
     };
 
     use super::*;
@@ -567,9 +561,8 @@ mod tests {
         );
     }
 
-    #[test]
-    fn full_disk_on_the_leader_is_critical_and_low_space_is_a_warning() {
-        let health = |readiness, free| BrokerHealth {
+    fn health(readiness: BrokerReadiness, free: u64) -> BrokerHealth {
+        BrokerHealth {
             readiness,
             disk_space: Some(DiskSpace { free, size: 1000 << 20 }),
             certificates: vec![CertificateExpiry {
@@ -580,10 +573,35 @@ mod tests {
             panics: Vec::new(),
             checkpoint_error: None,
             starvation_delay_ms: None,
-            retention_reason: SegmentRetentionReason::Readers,
+            retention: RetentionStatus {
+                pins: Vec::new(),
+                is_reclaiming: false,
+                has_usable_checkpoint: true,
+            },
             clock: ClockStatus { now_ms: 0, ahead_ms: 0 },
             connections: ConnectionStats { clients_max: 1000, ..ConnectionStats::default() },
-        };
+        }
+    }
+
+    #[test]
+    fn full_follower_is_critical_once_the_other_follower_is_down() {
+        let full = health(BrokerReadiness::Full(SegmentResourceKind::Disk), 0);
+        let healths = BTreeMap::from([(1, health(BrokerReadiness::Ready, 500 << 20)), (2, full)]);
+        let found = |down| messages(check_health_reports(&rows(down), &healths, 0, &ARGS));
+        assert_eq!(found(&[3])[0], "CRITICAL only 1 of 3 voters can write to the log, which is no quorum");
+        assert!(found(&[]).iter().all(|finding| finding.starts_with("WARNING")));
+    }
+
+    #[test]
+    fn broker_without_a_usable_checkpoint_is_critical() {
+        let mut stuck = health(BrokerReadiness::Ready, 500 << 20);
+        stuck.retention.has_usable_checkpoint = false;
+        let found = messages(check_health_reports(&rows(&[]), &BTreeMap::from([(2, stuck)]), 0, &ARGS));
+        assert!(found[0].starts_with("CRITICAL broker 2 cannot serve a backup"), "{found:?}");
+    }
+
+    #[test]
+    fn full_disk_on_the_leader_is_critical_and_low_space_is_a_warning() {
         let full = BrokerReadiness::Full(SegmentResourceKind::Disk);
         let healths = BTreeMap::from([
             (1, health(full, 0)),

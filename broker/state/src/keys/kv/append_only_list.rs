@@ -56,8 +56,7 @@ impl PackedList {
             self.blocks.push_back(Arc::default());
         }
         let block = Arc::make_mut(self.blocks.back_mut().expect("the last block exists"));
-        let length = u16::try_from(item.len()).expect("keys are bounded, and values stay in the log");
-        block.extend_from_slice(&length.to_le_bytes());
+        block.extend_from_slice(&length_prefix(item));
         block.extend_from_slice(item);
         self.next += 1;
         self.next - 1
@@ -71,6 +70,18 @@ impl PackedList {
         cpu_cost::spend(1);
         let (block, at) = locate(id);
         items(&self.blocks[block - locate(self.first).0]).nth(at)
+    }
+
+    /// Replaces the item with this id, which must not be trimmed. Copies its block.
+    pub(super) fn replace(&mut self, id: u64, item: &[u8]) {
+        let (block, at) = locate(id);
+        let block = &mut self.blocks[block - locate(self.first).0];
+        let mut lengths = items(block).map(|item| size_of::<u16>() + item.len());
+        let start: usize = lengths.by_ref().take(at).sum();
+        let end = start + lengths.next().expect("the item exists");
+        drop(lengths);
+        cpu_cost::spend_bytes(block.len());
+        *block = Arc::new([&block[..start], &length_prefix(item), item, &block[end..]].concat());
     }
 
     /// Iterates over all items with their ids.
@@ -108,6 +119,10 @@ impl PackedList {
     }
 }
 
+fn length_prefix(item: &[u8]) -> [u8; 2] {
+    u16::try_from(item.len()).expect("keys are bounded, and values stay in the log").to_le_bytes()
+}
+
 /// Iterates over the items of a block.
 fn items(mut block: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
@@ -140,6 +155,10 @@ mod tests {
                 let first = list.next_id() - (list.len() as u64 * share / 100);
                 list.trim_before(first);
                 model.retain(|id, _| *id >= first);
+                if let Some((id, item)) = model.iter_mut().nth(length.into()) {
+                    item.push(length);
+                    list.replace(*id, item);
+                }
                 let restored = PackedList::from_blocks(list.blocks(), list.id_range());
                 for list in [&list, &restored] {
                     prop_assert_eq!(list.len(), model.len());

@@ -78,6 +78,15 @@ pub enum KeyWrite {
 }
 
 impl KeyWrite {
+    /// Returns the length of the written value in bytes, or 0 for a deletion.
+    #[must_use]
+    pub fn value_bytes(&self) -> usize {
+        match self {
+            Self::Put { bytes, .. } => *bytes as usize,
+            Self::Delete { .. } => 0,
+        }
+    }
+
     /// Returns the number of keys that are changed individually. A bulk deletion counts as one.
     pub(crate) fn change_count(&self) -> usize {
         match self {
@@ -553,24 +562,36 @@ impl KvView {
         self.detach(key, version.lease);
     }
 
-    /// Returns whether the key's current version was written at `modified`, and has `value` stored in the log.
-    pub(crate) fn has_value_in_log(&self, key: &[u8], modified: Revision, value: &[u8]) -> bool {
-        let live = self.live.get(key).map(KeyVersion::decode).filter(|live| live.modified == modified);
-        live.is_some_and(|live| match live.value {
-            StoredValueRef::InLog(location) => {
-                (location.bytes as usize, location.crc) == (value.len(), crc32fast::hash(value))
-            }
-            StoredValueRef::Inline(_) => false,
-        })
+    /// Records that the value that the revision `modified` wrote to a key now has a copy. Does nothing if that version
+    /// is freed. The state hash does not depend on the location of a value.
+    pub(crate) fn relocate_value(&mut self, key: &[u8], modified: Revision, copy: StoredValueRef<'_>) {
+        let StoredValueRef::InLog(copy) = copy else { return };
+        let (newest, deleted_at) = match self.newest(key) {
+            None => return,
+            Some(KeyState::Deleted(chain)) => return self.history.relocate_value(chain, modified, copy),
+            Some(KeyState::Live(version)) => (version, None),
+            Some(KeyState::BulkDeleted(version, at)) => (version, Some(at)),
+        };
+        let chain = newest.chain;
+        let Some(relocated) = newest.relocated(modified, copy).map(|version| version.encode()) else {
+            return self.history.relocate_value(chain, modified, copy);
+        };
+        let deletion =
+            deleted_at.and_then(|_| self.bulk_deletions.iter_mut().find(|it| it.get(key).is_some()));
+        deletion.map_or(&mut self.live, |deletion| &mut deletion.keys).insert(key, &relocated);
     }
 
-    /// Records that the current value of a key is now stored at byte `at` in the data of the entry `index`. The state
-    /// hash does not depend on that location.
-    pub(crate) fn relocate_value(&mut self, key: &[u8], value: &[u8], index: Index, at: usize) {
-        let Some(live) = self.live.get(key).map(<[u8]>::to_vec) else { return };
-        let relocated =
-            KeyVersion { value: StoredValueRef::new(value, index, at), ..KeyVersion::decode(&live) };
-        self.live.insert(key, &relocated.encode());
+    /// Scans the keys from `from` on in ascending order, and yields each with its version at the oldest readable
+    /// revision, if it existed then. These versions and the later changes make up all readable versions.
+    pub fn iter_oldest_from(&self, from: Bytes) -> KeyIter<'_, Option<KeyVersion<'_>>> {
+        self.select(&KeyRange::Between { from, until: None }, self.oldest, false)
+    }
+
+    /// Returns whether compacted versions still take up memory. Each log entry frees some.
+    #[must_use]
+    pub fn has_unfreed_versions(&self) -> bool {
+        !self.bulk_deletions.is_empty()
+            || self.history.iter().next().is_some_and(|old| old.end_revision < self.oldest)
     }
 
     /// Iterates over the keys from `from` on in ascending order, with their current versions.
@@ -582,10 +603,7 @@ impl KvView {
     pub fn value_locations(
         &self,
     ) -> (impl Iterator<Item = ValueLocation>, impl Iterator<Item = ValueLocation>) {
-        let location = |version: KeyVersion<'_>| match version.value {
-            StoredValueRef::InLog(location) => Some(location),
-            StoredValueRef::Inline(_) => None,
-        };
+        let location = |version: KeyVersion<'_>| version.location();
         let live =
             self.live.range(&[], None).filter_map(move |entry| location(KeyVersion::decode(entry.content)));
         let oldest = self.oldest;

@@ -143,6 +143,22 @@ impl<'a> StoredValueRef<'a> {
 }
 
 impl<'a> KeyVersion<'a> {
+    /// Returns the location of the value in the log, or `None` if the value is inline.
+    #[must_use]
+    pub fn location(&self) -> Option<ValueLocation> {
+        match self.value {
+            StoredValueRef::InLog(location) => Some(location),
+            StoredValueRef::Inline(_) => None,
+        }
+    }
+
+    /// Returns this version with its value at `copy`, if the revision `modified` wrote it and the copy matches.
+    pub(super) fn relocated(self, modified: Revision, copy: ValueLocation) -> Option<Self> {
+        let original = self.location().filter(|_| self.modified == modified)?;
+        let is_same = original.bytes == copy.bytes && original.crc == copy.crc;
+        is_same.then_some(Self { value: StoredValueRef::InLog(copy), ..self })
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
         self.encode_into(Vec::with_capacity(ENCODED_BYTES))
     }

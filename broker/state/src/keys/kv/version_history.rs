@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     append_only_list::PackedList,
-    version_encoding::{ENCODED_BYTES, KeyVersion, VersionChain},
+    version_encoding::{ENCODED_BYTES, KeyVersion, ValueLocation, VersionChain},
 };
 use crate::{packed_map::PackedMap, state_hash::StateHash};
 
@@ -184,6 +184,17 @@ impl VersionHistory {
             last = Some(old);
         }
         (last, chain)
+    }
+
+    /// Points the version of a chain that the revision `modified` wrote at a copy of its value, unless it is freed.
+    pub(super) fn relocate_value(&mut self, chain: VersionChain, modified: Revision, copy: ValueLocation) {
+        let (_, rest) = self.seek(chain, |old| old.version.modified > modified);
+        if let Some(old) = self.get(rest.last)
+            && let Some(version) = old.version.relocated(modified, copy)
+        {
+            let encoded = OldVersion { version, ..old }.encode();
+            self.versions.replace(rest.last, &encoded);
+        }
     }
 
     /// Iterates over all versions of a chain, newest first.

@@ -11,7 +11,7 @@ use sequor_protocol::{Rejection, Response, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::{WriteEvaluation, WriteOp};
-use crate::state_machine::StateMachine;
+use crate::{keys::kv::version_encoding::StoredValueRef, state_machine::StateMachine};
 
 /// A key whose value is rewritten at the end of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,8 +29,7 @@ pub struct RelocatedKey {
 pub struct RelocateValues {
     /// The keys, in ascending order.
     pub keys: Vec<RelocatedKey>,
-    /// Whether the brokers should delete the trimmed segments immediately, because all live values in them are now
-    /// relocated.
+    /// Whether this operation ends a relocation, so that new checkpoints let the brokers delete segments.
     pub frees_space: bool,
     /// The concatenated values of the keys.
     #[serde(skip)]
@@ -52,7 +51,7 @@ impl RelocateValues {
     /// Requests that the trimmed segments be deleted, if `frees_space` is set.
     pub(crate) fn request_reclaim(&self, state: &mut StateMachine) {
         if self.frees_space {
-            (state.last_reclaim_index, state.is_reclaim_urgent) = (state.index, true);
+            state.last_reclaim_index = state.index;
         }
     }
 
@@ -70,20 +69,13 @@ impl RelocateValues {
 impl WriteOp for RelocateValues {
     type Assignment = ();
 
-    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        let is_valid = |(relocated, value, _): (&RelocatedKey, &[u8], _)| {
-            state.kv.has_value_in_log(&relocated.key, relocated.modified, value)
-        };
-        if self.with_values().all(is_valid) {
-            Ok(WriteEvaluation::Write(()))
-        } else {
-            Err(Rejection::Unavailable)
-        }
+    fn evaluate(&self, _: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+        Ok(WriteEvaluation::Write(()))
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        for (RelocatedKey { key, .. }, value, at) in self.with_values() {
-            state.kv.relocate_value(key, value, state.index, at);
+        for (RelocatedKey { key, modified, .. }, value, at) in self.with_values() {
+            state.kv.relocate_value(key, *modified, StoredValueRef::new(value, state.index, at));
         }
         self.request_reclaim(state);
         // No client waits for this response.

@@ -1,0 +1,178 @@
+//! Locates the key history in the log. The change of a revision is in the entry that made it (the *original*), or in a
+//! *copy* that a relocation wrote.
+//!
+//! ```text
+//!   revisions   1 … compacted … oldest | copy | copy | copy | originals … newest
+//! ```
+//!
+//! A relocation copies revisions in ascending order, so the readable revisions with a copy come first. The copies can
+//! be in any order in the log, because they are relocated again when they get old. The sparse index by revision finds
+//! the originals.
+
+use std::ops::Range;
+
+use sequor_protocol::Revision;
+use sequor_state::{
+    keys::kv::KvView,
+    ops::{EntryEffect, KeyChanges, RelocateChanges},
+};
+use sequor_wal::Index;
+use serde::{Deserialize, Serialize};
+
+use super::sparse_index::{ByteCounter, SparseIndex};
+
+/// Where a search for the change of a revision continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::core) enum ChangeLocation {
+    /// This entry has a copy of the change.
+    Copy(Index),
+    /// This entry or a later one made the change.
+    Original(Index),
+}
+
+impl ChangeLocation {
+    pub(in crate::core) fn index(self) -> Index {
+        let (Self::Copy(index) | Self::Original(index)) = self;
+        index
+    }
+
+    /// Iterates over the changes that the search finds in an effect of this entry.
+    pub(in crate::core) fn changes(self, effect: &EntryEffect) -> impl Iterator<Item = KeyChanges<'_>> {
+        let copies = match (self, effect) {
+            (Self::Copy(_), EntryEffect::RelocateChanges(copy)) => Some(copy.op.changes()),
+            _ => None,
+        };
+        let original = effect.key_changes().filter(|_| matches!(self, Self::Original(_)));
+        copies.into_iter().flatten().chain(original)
+    }
+}
+
+/// Consecutive revisions whose newest copy is in one entry.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct CopiedRevisions {
+    revisions: Range<u64>,
+    index: Index,
+    /// The mean size of a revision in bytes.
+    revision_bytes: u64,
+}
+
+/// The locations of the relocated changes, and the sizes of all changes.
+///
+/// Invariant: the ranges in `copies` ascend, do not overlap, and have gaps only at compacted revisions.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct ChangeIndex {
+    copies: Vec<CopiedRevisions>,
+    /// No readable change without a copy is in an entry before this index, even if its mark is. Never decreases.
+    originals_floor: Index,
+    original_bytes: ByteCounter,
+}
+
+impl ChangeIndex {
+    /// Records that the entry at `index` has made changes of this many bytes.
+    pub(super) fn record_originals(&mut self, index: Index, bytes: usize) {
+        self.original_bytes.record(index, bytes);
+    }
+
+    /// Records a copy of `bytes` bytes in the entry at `index`. It replaces earlier copies of its revisions.
+    pub(super) fn record_copy(&mut self, index: Index, copy: &RelocateChanges, bytes: usize) {
+        self.originals_floor = self.originals_floor.max(copy.scanned_index);
+        if copy.revisions.is_empty() {
+            return;
+        }
+        let start = copy.prev_revision.0 + 1;
+        let end = start + copy.revisions.len() as u64;
+        let revision_bytes = bytes.div_ceil(copy.revisions.len()) as u64;
+        let overlapping = self.position_of(start)..self.copies.partition_point(|it| it.revisions.start < end);
+        let replaced = &self.copies[overlapping.clone()];
+        let parts = [
+            replaced.first().map(|it| CopiedRevisions { revisions: it.revisions.start..start, ..*it }),
+            Some(CopiedRevisions { revisions: start..end, index, revision_bytes }),
+            replaced.last().map(|it| CopiedRevisions { revisions: end..it.revisions.end, ..*it }),
+        ];
+        self.copies.splice(overlapping, parts.into_iter().flatten().filter(|it| !it.revisions.is_empty()));
+    }
+
+    /// Discards what refers to entries before `index`, the new start of the log.
+    pub(super) fn trim_before(&mut self, index: Index) {
+        self.copies.retain(|copy| copy.index >= index);
+        self.original_bytes.trim_before(index);
+        self.originals_floor = self.originals_floor.max(index);
+    }
+
+    /// Prepares for the entry at `index`, which follows the state with the view `kv`.
+    pub(super) fn raise_floor(&mut self, kv: &KvView, index: Index) {
+        if self.first_uncopied(kv.oldest().plus(1)) > kv.revision() {
+            self.originals_floor = index;
+        }
+    }
+
+    /// Returns the entry with the newest copy of a revision, if it has one.
+    pub(super) fn copy_of(&self, revision: Revision) -> Option<Index> {
+        self.copies_from(revision)
+            .next()
+            .filter(|copy| copy.revisions.start <= revision.0)
+            .map(|copy| copy.index)
+    }
+
+    /// Returns the first revision from `from` on that has no copy at or after the entry `index`.
+    pub(super) fn first_stored_before(&self, from: Revision, index: Index) -> Revision {
+        let old_copy = self.copies_from(from).find(|copy| copy.index < index);
+        old_copy.map_or_else(|| self.first_uncopied(from), |copy| from.max(Revision(copy.revisions.start)))
+    }
+
+    /// Returns a lower bound on the entries with the readable changes, if there are any. `originals` is the sparse
+    /// index by revision.
+    pub(super) fn first_index(&self, kv: &KvView, originals: &SparseIndex) -> Option<Index> {
+        let copies = self.copies_from(kv.oldest().plus(1)).map(|copy| copy.index);
+        copies.chain(self.first_original_index(kv, originals)).min()
+    }
+
+    /// Iterates over the approximate sizes in bytes of the readable changes, each with its entry.
+    pub(super) fn sizes(&self, kv: &KvView, originals: &SparseIndex) -> impl Iterator<Item = (Index, u64)> {
+        let first = kv.oldest().plus(1);
+        let copies = self.copies_from(first).map(move |copy| {
+            (copy.index, (copy.revisions.end - copy.revisions.start.max(first.0)) * copy.revision_bytes)
+        });
+        let first_original = self.first_original_index(kv, originals).unwrap_or(Index::MAX);
+        copies.chain(self.original_bytes.iter().filter(move |(index, _)| *index >= first_original))
+    }
+
+    fn first_original_index(&self, kv: &KvView, originals: &SparseIndex) -> Option<Index> {
+        let first = self.first_uncopied(kv.oldest().plus(1));
+        (first <= kv.revision()).then(|| originals.index_lower_bound(first.0).max(self.originals_floor))
+    }
+
+    fn first_uncopied(&self, from: Revision) -> Revision {
+        self.copies.last().map_or(from, |copy| from.max(Revision(copy.revisions.end)))
+    }
+
+    fn copies_from(&self, revision: Revision) -> impl Iterator<Item = &CopiedRevisions> {
+        self.copies[self.position_of(revision.0)..].iter()
+    }
+
+    fn position_of(&self, revision: u64) -> usize {
+        self.copies.partition_point(|copy| copy.revisions.end <= revision)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn revision_is_found_in_its_newest_copy(copies in prop::collection::vec((0..30_usize, 0..9_usize), 0..20)) {
+            let mut changes = ChangeIndex::default();
+            let mut model = [None; 40];
+            for (index, (prev, count)) in (1..).zip(copies) {
+                let revisions = vec![Vec::new(); count];
+                let copy = RelocateChanges { prev_revision: Revision(prev as u64), revisions, ..Default::default() };
+                changes.record_copy(index, &copy, 100);
+                model[prev + 1..][..count].fill(Some(index));
+            }
+            prop_assert!((0..40).map(|revision| changes.copy_of(Revision(revision))).eq(model));
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! The first phase of a relocation: the leader collects the readable key changes that are stored in the oldest part of
+//! the log, in the order of their revisions.
+
+use sequor_protocol::Revision;
+use sequor_state::{keys::kv::KeyWrite, ops::RelocateChanges};
+use sequor_wal::{Index, PrefetchTask};
+
+use super::{change_index::ChangeLocation, indexed_state_machine::AppliedView, relocation::ITEMS_PER_SLICE};
+use crate::core::{HaltReason, reads::DiskReadRetries};
+
+/// Maximum number of log bytes that the leader scans in one event-loop iteration.
+const SCAN_BYTES_MAX: usize = 4 << 20;
+/// What an entry counts towards [`SCAN_BYTES_MAX`] in addition to its size.
+const SCAN_BYTES_PER_ENTRY: usize = 1 << 10;
+
+/// The result of one step of a [`HistoryScan`].
+#[derive(Debug)]
+pub(super) enum HistoryStep {
+    /// The scan continues in a later iteration, after this disk read if there is one.
+    Paused(Option<PrefetchTask>),
+    /// A copy is ready, and more may follow.
+    Copied(RelocateChanges),
+    /// The last copy is ready.
+    Finished(RelocateChanges),
+}
+
+/// A scan for the changes to relocate, with those that it has collected for the next copy.
+#[derive(Debug, Default)]
+pub(super) struct HistoryScan {
+    /// The revision after the collected ones.
+    next_revision: Revision,
+    /// No entry before this index made `next_revision`.
+    scan_index: Index,
+    revisions: Vec<Vec<KeyWrite>>,
+    values: Vec<u8>,
+    bytes: usize,
+    writes: usize,
+    retries: DiskReadRetries,
+}
+
+impl HistoryScan {
+    /// Collects changes after the revision `oldest` that are stored before `end_index`, for a copy of at most
+    /// `bytes_max` bytes or of one revision. It fills the copy from later copies too, so that small copies merge.
+    pub(super) fn step(
+        &mut self,
+        applied: AppliedView<'_>,
+        oldest: Revision,
+        end_index: Index,
+        bytes_max: usize,
+    ) -> Result<HistoryStep, HaltReason> {
+        if self.next_revision <= oldest {
+            *self = Self { next_revision: oldest.plus(1), ..Self::default() };
+        }
+        if self.revisions.is_empty() {
+            self.next_revision =
+                applied.state.change_index().first_stored_before(self.next_revision, end_index);
+        }
+        let mut scanned_bytes = 0;
+        while scanned_bytes < SCAN_BYTES_MAX {
+            let location = applied.locate_change(self.next_revision, self.scan_index);
+            if self.next_revision > applied.machine().kv().revision()
+                || matches!(location, ChangeLocation::Original(index) if index >= end_index)
+            {
+                return Ok(HistoryStep::Finished(self.take_copy(end_index)));
+            }
+            let Some((bytes, effects)) =
+                applied.effects_at(location.index(), self.retries.blocking_policy())?
+            else {
+                self.retries = self.retries.incremented();
+                return Ok(HistoryStep::Paused(Some(applied.search_fetch(location.index()))));
+            };
+            self.retries = DiskReadRetries::default();
+            scanned_bytes += bytes + SCAN_BYTES_PER_ENTRY;
+            for effect in effects {
+                for change in location.changes(&effect?) {
+                    let revision = change.prev_revision.plus(1);
+                    if revision < self.next_revision {
+                        continue;
+                    }
+                    assert_eq!(revision, self.next_revision, "the log has every readable revision");
+                    self.bytes += change.bytes();
+                    self.writes += change.written.len();
+                    if !self.revisions.is_empty() && (self.bytes > bytes_max || self.writes > ITEMS_PER_SLICE)
+                    {
+                        return Ok(HistoryStep::Copied(self.take_copy(self.scan_index)));
+                    }
+                    self.revisions.push(change.written.to_vec());
+                    self.values.extend_from_slice(&change.values);
+                    self.next_revision = revision.plus(1);
+                }
+            }
+            if let ChangeLocation::Original(index) = location {
+                self.scan_index = index + 1;
+            }
+        }
+        Ok(HistoryStep::Paused(None))
+    }
+
+    fn take_copy(&mut self, scanned_index: Index) -> RelocateChanges {
+        let empty =
+            Self { next_revision: self.next_revision, scan_index: self.scan_index, ..Self::default() };
+        let Self { revisions, values, .. } = std::mem::replace(self, empty);
+        let prev_revision = Revision(self.next_revision.0 - 1 - revisions.len() as u64);
+        RelocateChanges { prev_revision, revisions, scanned_index, values: values.into(), values_at: 0 }
+    }
+}

@@ -1,0 +1,219 @@
+//! The one place that decides which part of its log a broker keeps. Whatever needs old entries declares a *pin* here:
+//! the first entry that it needs. The broker deletes the segments before the lowest pin, and reports the same pins.
+//!
+//! | holder | pin | released by |
+//! |---|---|---|
+//! | records | the first readable record | a trim |
+//! | key history | the oldest change or old value that clients can read | a compaction or a relocation |
+//! | values | the oldest current value of a key | a write to the key, or a relocation |
+//! | topics | the oldest record that a topic keeps | a trim of the topic, or a relocation |
+//! | checkpoints | the lowest of these pins in the *older* of two checkpoints | newer checkpoints |
+//! | a snapshot or backup | the next entry that it copies | its progress, lease or size limit (`transfer_holds.rs`) |
+//!
+//! The first four are pins of the state (`state_pins.rs`). A later state never needs an earlier entry, so the pin of
+//! the checkpoints covers them.
+//!
+//! ```text
+//!   trim ──► checkpoint ──► relocation, if live data pins the trimmed part ──► two checkpoints ──► deletion
+//! ```
+//!
+//! Only trims and relocations are replicated (`retention.rs`). Each broker writes checkpoints and deletes segments on
+//! its own. The next step always follows from the pins, so it survives a restart and a leader change.
+
+use std::collections::VecDeque;
+
+use sequor_protocol::{LogPin, LogPinHolder, Offset};
+use sequor_wal::{Index, Log};
+
+use super::{
+    erasure::HOUR_MS,
+    indexed_state_machine::AppliedView,
+    retention::first_index_within_size,
+    state_pins::{ReaderPins, StatePins},
+    transfer_holds::{TransferHolds, TransferId},
+};
+use crate::core::RetentionPolicy;
+
+/// Number of checkpoints that are kept usable for startup.
+pub const CHECKPOINTS_KEPT: usize = 2;
+
+/// The pins on one broker's log.
+#[derive(Debug)]
+pub(in crate::core) struct LogPins {
+    policy: RetentionPolicy,
+    /// The pins of the latest durable checkpoints, oldest first.
+    checkpoints: VecDeque<StatePins>,
+    /// The log time at which the newest checkpoint was recorded, in milliseconds.
+    checkpoint_time_ms: u64,
+    pub(in crate::core) holds: TransferHolds,
+}
+
+impl LogPins {
+    /// Starts with the checkpoint that the broker has loaded.
+    pub(in crate::core) fn new(policy: RetentionPolicy, checkpoint: StatePins, log_time_ms: u64) -> Self {
+        Self {
+            policy,
+            checkpoints: [checkpoint].into(),
+            checkpoint_time_ms: log_time_ms,
+            holds: TransferHolds::default(),
+        }
+    }
+
+    /// Records a new durable checkpoint.
+    pub(super) fn record_checkpoint(&mut self, checkpoint: StatePins, log_time_ms: u64) {
+        debug_assert!(
+            self.newest().is_none_or(|before| before.first_needed_index() <= checkpoint.first_needed_index()),
+            "a later state needs an earlier entry: {:?}, then {checkpoint:?}",
+            self.newest()
+        );
+        if self.checkpoints.len() == CHECKPOINTS_KEPT {
+            self.checkpoints.pop_front();
+        }
+        self.checkpoints.push_back(checkpoint);
+        self.checkpoint_time_ms = log_time_ms;
+    }
+
+    /// Stops relying on all existing checkpoints.
+    pub(super) fn invalidate_checkpoints(&mut self) {
+        self.checkpoints.clear();
+    }
+
+    /// Returns the newest checkpoint.
+    pub(super) fn newest(&self) -> Option<&StatePins> {
+        self.checkpoints.back()
+    }
+
+    /// Returns the oldest checkpoint that is kept, once there are [`CHECKPOINTS_KEPT`].
+    pub(super) fn oldest(&self) -> Option<&StatePins> {
+        self.checkpoints.front().filter(|_| self.checkpoints.len() == CHECKPOINTS_KEPT)
+    }
+
+    /// Returns whether the log has all entries that the newest checkpoint needs, as a snapshot and a backup require.
+    pub(super) fn has_usable_checkpoint(&self, log: &Log) -> bool {
+        self.newest().is_some_and(|newest| newest.first_needed_index() >= log.first_index())
+    }
+
+    /// Returns the lowest pin, if a segment before it can be deleted.
+    pub(super) fn deletable_before(&self, log: &Log) -> Option<Index> {
+        let second_segment = log.segment_first_indexes().nth(1)?;
+        let needed = Some(self.checkpoints_pin()).filter(|needed| *needed >= second_segment)?;
+        let lowest = self.holds.pins(log, needed).map(|(_, index)| index).fold(needed, Index::min);
+        (lowest >= second_segment).then_some(lowest)
+    }
+
+    /// Returns who keeps how many bytes of segments.
+    pub(super) fn report(&self, applied: AppliedView<'_>) -> Vec<LogPin> {
+        let log = applied.log();
+        let bytes = |segments: u64| segments * log.settings().segment_bytes;
+        let trimmed = segments_before(log, applied.state.reader_pins().records);
+        let readable = log.segment_first_indexes().count() as u64 - trimmed;
+        let pin = |holder, index, end: u64| LogPin {
+            holder,
+            bytes: bytes(end.saturating_sub(segments_before(log, index))),
+        };
+        let mut pins = vec![LogPin { holder: LogPinHolder::Records, bytes: bytes(readable) }];
+        let mut needed_by_state = trimmed;
+        if let Some(newest) = self.newest() {
+            for (holder, index) in newest.by_holder() {
+                if index < newest.readers.records {
+                    needed_by_state = needed_by_state.min(segments_before(log, index));
+                    pins.push(pin(holder, index, trimmed));
+                }
+            }
+        }
+        pins.push(pin(LogPinHolder::Checkpoints, self.checkpoints_pin(), needed_by_state));
+        pins.extend(self.holds.pins(log, self.checkpoints_pin()).map(|(transfer, index)| match transfer {
+            TransferId::Snapshot(broker) => pin(LogPinHolder::Snapshot(broker), index, trimmed),
+            TransferId::Backup(_) => pin(LogPinHolder::Backup, index, trimmed),
+        }));
+        pins.retain(|pin| pin.bytes > 0);
+        pins
+    }
+
+    /// Returns whether a new checkpoint is the next step towards deleting a segment, or is needed for snapshots.
+    pub(super) fn wants_checkpoint(&self, applied: AppliedView<'_>) -> bool {
+        let log = applied.log();
+        let Some(newest) = self.newest().filter(|_| self.has_usable_checkpoint(log)) else { return true };
+        let has_moved = |from, to| segments_before(log, from) < segments_before(log, to);
+        let readers = applied.state.reader_pins();
+        let reclaimable = self.reclaimable_before(readers, applied);
+        // Only a checkpoint shows that old values were replaced, or that the records of a topic have expired.
+        let is_outdated = newest.applied_index < applied.machine().last_reclaim_index()
+            || self.checkpoint_time_ms + HOUR_MS <= applied.machine().log_time_ms();
+        has_moved(self.checkpoints_pin(), newest.first_needed_index())
+            || has_moved(newest.readers.first_index(), readers.first_index())
+            || has_moved(self.reclaimable_before(newest.readers, applied), reclaimable)
+            || is_outdated && has_moved(newest.first_needed_index(), reclaimable)
+    }
+
+    /// Returns the index before which the leader should relocate all live data, if that is worthwhile.
+    ///
+    /// A relocation must free more than twice what it writes, which bounds both the write amplification and the trimmed
+    /// segments that stay. On a full disk, 1.25 times is enough.
+    pub(super) fn relocation_target(&self, applied: AppliedView<'_>) -> Option<Index> {
+        let log = applied.log();
+        let newest = self.newest()?;
+        let cost_percent = if applied.replica.exhausted_resource().is_some() { 125 } else { 200 };
+        let first_needed = newest.first_needed_index();
+        let end = self.reclaimable_before(newest.readers, applied);
+        let mut live = newest.live_bytes.iter().peekable();
+        let mut gain = 0;
+        let mut best_gain = 0;
+        let mut best = None;
+        for boundary in
+            log.segment_first_indexes().skip(1).take_while(|it| *it <= end).filter(|it| *it > first_needed)
+        {
+            gain += i128::from(log.settings().segment_bytes);
+            while let Some((_, bytes)) = live.next_if(|(index, _)| **index < boundary) {
+                gain -= i128::from(*bytes) * cost_percent / 100;
+            }
+            if gain > best_gain {
+                best_gain = gain;
+                best = Some(boundary);
+            }
+        }
+        // The segments of the followers start at other entries, so they may gain from the rest of the last one.
+        best.map(
+            |boundary| {
+                if segments_before(log, boundary) == segments_before(log, end) { end } else { boundary }
+            },
+        )
+    }
+
+    /// Returns whether live data keeps the trimmed entries before `end_index`, and is too large to be relocated.
+    pub(super) fn is_blocked(&self, applied: AppliedView<'_>, end_index: Index) -> bool {
+        let is_pinned = |newest: &StatePins| {
+            (newest.first_needed_index() + 1..=newest.readers.records).contains(&end_index)
+                && newest.applied_index >= applied.machine().last_reclaim_index()
+        };
+        self.newest().is_some_and(is_pinned)
+            && self.relocation_target(applied).is_none_or(|target| target < end_index)
+    }
+
+    fn checkpoints_pin(&self) -> Index {
+        self.oldest().map_or(0, StatePins::first_needed_index)
+    }
+
+    /// Returns the index before which the log could be deleted after a relocation.
+    ///
+    /// Key history expires by itself. It is relocated only if it keeps trimmed records, or if the log is too large.
+    fn reclaimable_before(&self, readers: ReaderPins, applied: AppliedView<'_>) -> Index {
+        let first_index = applied.log().first_index();
+        let relocates_history = || {
+            applied.machine().first() > Offset(0) && applied.state.record_times().last_index() >= first_index
+                || applied.replica.exhausted_resource().is_some()
+                || self.policy.bytes.and_then(|bytes| first_index_within_size(applied, bytes))
+                    > Some(first_index)
+        };
+        if readers.changes < readers.records && !relocates_history() {
+            readers.changes
+        } else {
+            readers.records
+        }
+    }
+}
+
+/// Returns how many segments could be deleted if no entry before `index` were needed.
+fn segments_before(log: &Log, index: Index) -> u64 {
+    log.segment_first_indexes().skip(1).take_while(|first| *first <= index).count() as u64
+}

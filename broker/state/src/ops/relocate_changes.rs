@@ -1,0 +1,84 @@
+//! `RelocateChanges` copies a part of the key history to the end of the log. No client sends it. The leader proposes it
+//! when changes that watchers can still request prevent the brokers from deleting the oldest segments.
+//!
+//! The copy creates no revision. Watchers find it instead of the original, and so do reads of its values.
+
+use bytes::Bytes;
+use sequor_protocol::{Rejection, Response, Revision};
+use sequor_wal::Index;
+use serde::{Deserialize, Serialize};
+
+use super::{KeyChanges, WriteEvaluation, WriteOp};
+use crate::{
+    keys::kv::{KeyWrite, version_encoding::StoredValueRef},
+    state_machine::StateMachine,
+};
+
+/// Rewrites the changes of consecutive revisions at the end of the log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelocateChanges {
+    /// The revision before the first copied one.
+    pub prev_revision: Revision,
+    /// The writes of each revision.
+    pub revisions: Vec<Vec<KeyWrite>>,
+    /// Every change that an entry before this index made is now copied or compacted.
+    pub scanned_index: Index,
+    /// The written values, concatenated.
+    #[serde(skip)]
+    pub values: Bytes,
+    /// Byte offset of the values in the entry's data.
+    #[serde(skip)]
+    pub values_at: usize,
+}
+
+impl RelocateChanges {
+    /// The opcode in the log.
+    pub(super) const OPCODE: u16 = 0x4007;
+
+    /// Iterates over the copied changes, oldest first.
+    pub fn changes(&self) -> impl Iterator<Item = KeyChanges<'_>> {
+        let mut rest = self.values.clone();
+        (0..).zip(&self.revisions).map(move |(number, written)| KeyChanges {
+            prev_revision: self.prev_revision.plus(number),
+            written,
+            values: rest.split_to(written.iter().map(KeyWrite::value_bytes).sum()),
+        })
+    }
+}
+
+impl WriteOp for RelocateChanges {
+    type Assignment = ();
+
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+        let last = Revision(self.prev_revision.0.saturating_add(self.revisions.len() as u64));
+        match last <= state.kv.revision() && self.scanned_index <= state.index {
+            true => Ok(WriteEvaluation::Write(())),
+            false => Err(Rejection::Unavailable),
+        }
+    }
+
+    fn apply(&self, (): (), state: &mut StateMachine) -> Response {
+        let mut start = 0;
+        for change in self.changes() {
+            for written in change.written {
+                let KeyWrite::Put { key, .. } = written else { continue };
+                let value = &self.values[start..start + written.value_bytes()];
+                let copy = StoredValueRef::new(value, state.index, self.values_at + start);
+                state.kv.relocate_value(key, change.prev_revision.plus(1), copy);
+                start += value.len();
+            }
+        }
+        // No client waits for this response.
+        Response::Rejected(Rejection::Unavailable)
+    }
+
+    fn payload(&self) -> &[u8] {
+        &self.values
+    }
+
+    fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
+        self.values = tail;
+        self.values_at = at;
+        self.revisions.iter().flatten().map(KeyWrite::value_bytes).sum::<usize>() == self.values.len()
+    }
+}

@@ -1,0 +1,99 @@
+//! A broker that has stopped accepting writes for lack of space recovers by following the advice of `sequor check`.
+
+use std::{
+    fs,
+    process::{Command, Stdio},
+};
+
+use crate::cluster::{code, free_listen, stderr_of};
+
+/// Shell functions for a cluster of one broker. Any failing command ends the script.
+const PRELUDE: &str = r#"
+set -eux
+exec 3<&0
+"$SEQUOR" certs init --brokers 1 --listen "$LISTEN" made
+serve() {
+    "$SEQUOR" serve --die-with-stdin --config made/broker-1.toml --set segment_bytes=8388608 "$@" <&3 >> log 2>&1 &
+}
+sequor() { "$SEQUOR" --context made/context.toml "$@"; }
+check_reports() { sequor check --disk-free 0 > report || true; grep -q "$1" report; }
+await() { for _ in $(seq 600); do "$@" 2> /dev/null && return; sleep 0.1; done; cat report >&2; false; }
+lines() { head -c "$1" /dev/urandom | base64 -w 99999; }
+# Writes a transaction of 100 keys that take 100 kB in a checkpoint.
+put_keys() { (echo then; head -c 75000 /dev/urandom | base64 -w 1000 | sed 's|.*|put app/& v|') | sequor kv txn; }
+"#;
+
+/// Runs a script after [`PRELUDE`], in a shell that `shell` starts.
+fn run_script(mut shell: Command, script: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    shell.args(["-c", &format!("{PRELUDE}{script}")]).current_dir(&dir);
+    shell.env("SEQUOR", env!("CARGO_BIN_EXE_sequor")).env("LISTEN", free_listen(1));
+    let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    // The broker runs for as long as this stdin stays open.
+    let _stdin = shell.stdin.take();
+    let output = shell.wait_with_output().unwrap();
+    let log = fs::read_to_string(dir.path().join("log")).unwrap_or_default();
+    assert_eq!(code(&output), 0, "{}\n{log}", stderr_of(&output));
+}
+
+fn in_mount_namespace(program: &str) -> Command {
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", "--mount", program]);
+    command
+}
+
+#[test]
+fn trim_frees_a_disk_without_a_free_byte_although_a_topic_keeps_its_oldest_segments() {
+    let mounted = in_mount_namespace("mount").args(["-t", "tmpfs", "none", "/mnt"]).output();
+    if !mounted.is_ok_and(|output| output.status.success()) {
+        assert!(std::env::var_os("SEQUOR_TEST_ALL").is_none(), "mounting a small disk is not permitted");
+        return eprintln!("skipped: mounting a small disk is not permitted here");
+    }
+    run_script(
+        in_mount_namespace("sh"),
+        r#"
+        mv made/broker-1 kept; mkdir made/broker-1
+        mount -t tmpfs -o size=90m none made/broker-1; cp -r kept/. made/broker-1
+        serve
+        # The topic is larger than the preallocated segments, so one relocation cannot copy it.
+        sequor topic create audit --retention forever
+        lines 15M > audit; sequor append --topic audit audit
+        for _ in $(seq 10); do put_keys; done
+        lines 60M > filler
+        "$SEQUOR" --context made/context.toml append filler 2> /dev/null & writer=$!
+        await check_reports 'its disk is full'
+        kill -9 $writer
+        cat /dev/zero > made/broker-1/other-program || true
+        check_reports 'MiB of log for records: `sequor trim`'
+
+        sequor trim --before 1000000
+        echo more | sequor append
+        sequor tail --topic audit --from 0 | cmp - audit
+        has_space() { [ "$(df --output=avail -BM made/broker-1 | tr -dc 0-9)" -ge 16 ]; }
+        await has_space
+        await check_reports '^OK'
+        "#,
+    );
+}
+
+#[test]
+fn state_at_the_checkpoint_limit_can_be_trimmed_and_made_smaller() {
+    run_script(
+        Command::new("sh"),
+        r#"
+        serve --set checkpoint_bytes_max=600000
+        lines 15M | sequor append
+        for _ in $(seq 5); do put_keys; done
+        await check_reports '^WARNING.* bytes in its checkpoint; the limit is 600000'
+        put_keys
+        await check_reports '^CRITICAL.* has reached `checkpoint_bytes_max`'
+        if sequor --request-timeout 1s kv put one more; then false; fi
+
+        sequor trim --before 1000000 2>&1 | grep 'has freed 16 MiB'
+        revision=$(sequor kv del --prefix app/ -o json | sed 's/.*"revision":\([0-9]*\).*/\1/')
+        sequor kv compact "$revision"
+        sequor kv put one more
+        await check_reports '^OK'
+        "#,
+    );
+}
