@@ -11,14 +11,14 @@ use std::{
     future::pending,
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use quinn::{ClientConfig, Connection, Endpoint, TokioRuntime};
+use quinn::{ClientConfig, Connection, Endpoint};
 use sequor_transport::quic;
 use tokio::net::UdpSocket;
 
-use crate::network::connection_error::BrokerConnectionError;
+use crate::network::{connection_error::BrokerConnectionError, small_buffer_socket::open_endpoint};
 
 /// The QUIC endpoints of a client, which are opened on demand.
 #[derive(Debug)]
@@ -90,7 +90,7 @@ impl UdpEndpoints {
             return Ok(current.endpoint.clone());
         }
         let socket = quic::socket(any_address_for(address))?;
-        let endpoint = Endpoint::new(quic::endpoint_config(self.mtu), None, socket, Arc::new(TokioRuntime))?;
+        let endpoint = open_endpoint(quic::endpoint_config(self.mtu), socket)?;
         let new = CurrentEndpoint { endpoint: endpoint.clone(), dialled: BTreeSet::from([address]) };
         if let Some(old) = state.current(address).replace(new) {
             state.retire(old.endpoint);

@@ -1,0 +1,71 @@
+//! A UDP socket for which quinn allocates no more receive buffer than the kernel can fill.
+//!
+//! quinn reserves 32 buffers of 64 packets for each endpoint, which is 13 MB with the default MTU. But generic receive
+//! offload (GRO) merges packets into at most 64 KiB. A client opens a new endpoint for each retry (`udp_endpoints.rs`),
+//! and the allocator zeroes the memory that it reuses, so the unused part would cost both memory and CPU time.
+
+use std::{
+    io,
+    net::{SocketAddr, UdpSocket},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use quinn::{
+    AsyncUdpSocket, Endpoint, EndpointConfig, Runtime as _, TokioRuntime, UdpPoller,
+    udp::{RecvMeta, Transmit},
+};
+
+/// The most bytes that the kernel returns as one datagram: the limit of UDP's length field.
+const DATAGRAM_BYTES_MAX: u64 = 64 << 10;
+
+/// Opens a client endpoint on `socket`.
+pub(super) fn open_endpoint(config: EndpointConfig, socket: UdpSocket) -> io::Result<Endpoint> {
+    let inner = TokioRuntime.wrap_udp_socket(socket)?;
+    let segments = DATAGRAM_BYTES_MAX.div_ceil(config.get_max_udp_payload_size()) as usize;
+    let socket = Arc::new(SmallBufferSocket { inner, segments });
+    Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(TokioRuntime))
+}
+
+#[derive(Debug)]
+struct SmallBufferSocket {
+    inner: Arc<dyn AsyncUdpSocket>,
+    /// The size of one receive buffer, in packets of the maximum size.
+    segments: usize,
+}
+
+impl AsyncUdpSocket for SmallBufferSocket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Arc::clone(&self.inner).create_io_poller()
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        self.inner.try_send(transmit)
+    }
+
+    fn poll_recv(
+        &self,
+        context: &mut Context<'_>,
+        buffers: &mut [io::IoSliceMut<'_>],
+        metas: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        self.inner.poll_recv(context, buffers, metas)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.inner.local_addr()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.inner.max_transmit_segments()
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.inner.max_receive_segments().min(self.segments)
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.inner.may_fragment()
+    }
+}
