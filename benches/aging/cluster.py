@@ -1,0 +1,132 @@
+"""The processes of the aging test. All paths are relative to the scratch directory, which is the current one."""
+import json, os, queue, shutil, subprocess, threading, time
+from pathlib import Path
+
+MIB = 1 << 20
+DISK_BYTES = 1024 * MIB
+KEEP_BYTES = 256 * MIB
+TIMEOUT_S = 120
+LOGS = Path("logs")
+# The test has its own network namespace, so all ports are free.
+KAFKA_ADDRESS = "127.0.0.1:9092"
+
+# The first item ends the test: an exception from any thread, or None after the last check.
+outcomes = queue.Queue()
+
+
+class Failure(Exception):
+    """sequor has violated a requirement of the test."""
+
+
+def require(condition, violation):
+    if not condition:
+        raise Failure(violation)
+
+
+def wait_for(what, condition, interval_s=0.05):
+    """Returns the first true result of `condition`."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while not (result := condition()):
+        require(time.monotonic() < deadline, f"timed out after {TIMEOUT_S} s while waiting for {what}")
+        time.sleep(interval_s)
+    return result
+
+
+def in_background(function, *arguments):
+    def report_exception():
+        try:
+            function(*arguments)
+        except Exception as error:
+            outcomes.put(error)
+
+    thread = threading.Thread(target=report_exception, daemon=True)
+    thread.start()
+    return thread
+
+
+def sequor(arguments, check=True, **options):
+    """Runs a command, and returns its output."""
+    done = subprocess.run(["sequor", *arguments.split()], capture_output=True, text=True, **options)
+    require(done.returncode == 0 or not check, f"`sequor {arguments}` failed: {done.stderr.strip()}")
+    return done.stdout
+
+
+class Process(subprocess.Popen):
+    """A process with a log file. Unless it `may_exit`, the test fails if it exits before `stop` is called."""
+
+    def __init__(self, name, command, *arguments, may_exit=False, **options):
+        self.name = name
+        self.log = LOGS / f"{name}.log"
+        self.may_exit = may_exit
+        with open(self.log, "ab") as log:
+            super().__init__([*command.split(), *arguments], **{"stdout": log, "stderr": log} | options)
+        in_background(self._watch)
+
+    def _watch(self):
+        self.wait()
+        require(self.may_exit, self._describe_exit())
+
+    def _describe_exit(self):
+        last_line = self.log.read_text().strip().rpartition("\n")[2]
+        return f"{self.name} exited with code {self.returncode}: {last_line}"
+
+    def require_success(self):
+        require(self.wait(TIMEOUT_S) == 0, self._describe_exit())
+
+    def stop(self):
+        self.may_exit = True
+        self.kill()
+        self.wait()
+
+
+class Machine:
+    """A file system, and the broker on it. A replacement has another id, but the same machine."""
+
+    def __init__(self, number):
+        self.name = f"machine-{number}"
+        self.disk = Path(self.name)
+        self.data = self.disk / "data"
+        self.disk.mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", self.name, self.disk], check=True)
+        self.install(number, "cluster")
+
+    def install(self, broker_id, directory):
+        """Erases the disk, and starts the new broker whose files are in `directory`."""
+        self.id = broker_id
+        self.config = f"{directory}/broker-{broker_id}.toml"
+        shutil.rmtree(self.data, ignore_errors=True)
+        shutil.move(f"{directory}/broker-{broker_id}", self.data)
+        self.start()
+
+    def start(self):
+        settings = {"SEQUOR_DATA": str(self.data.resolve()), "SEQUOR_KEEP_BYTES": str(KEEP_BYTES)}
+        self.broker = Process(f"broker-{self.id}", f"sequor serve --config {self.config}", env=os.environ | settings)
+
+    def used_bytes(self):
+        usage = os.statvfs(self.disk)
+        return (usage.f_blocks - usage.f_bfree) * usage.f_frsize
+
+
+class Cluster:
+    """Three brokers and a gateway."""
+
+    def __init__(self):
+        sequor("certs init cluster")
+        os.environ["SEQUOR_CONTEXT"] = "cluster/context.toml"
+        self.machines = [Machine(number) for number in (1, 2, 3)]
+        self.wait_until_caught_up()
+        self.gateway = Process("gateway", f"sequor-gateway --kafka-listen {KAFKA_ADDRESS}")
+        wait_for("the gateway", self._is_gateway_up)
+
+    def _is_gateway_up(self):
+        return subprocess.run(["kcat", "-L", "-m", "1", "-b", KAFKA_ADDRESS], capture_output=True).returncode == 0
+
+    def _applied_indexes(self):
+        brokers = json.loads(sequor("status -o json", check=False) or "{}").get("brokers", [])
+        applied = {broker["id"]: broker.get("applied") for broker in brokers}
+        return [applied.get(machine.id) or 0 for machine in self.machines]
+
+    def wait_until_caught_up(self):
+        """Waits until all brokers serve, and have applied what any of them had applied at that time."""
+        target = wait_for("all brokers", lambda: all(applied := self._applied_indexes()) and max(applied), 0.3)
+        wait_for("the brokers to catch up", lambda: min(self._applied_indexes()) >= target, 0.3)

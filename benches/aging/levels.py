@@ -1,0 +1,125 @@
+"""Samples the resources of the brokers and the gateway from outside, checks that they stay level, and plots them."""
+import collections, contextlib, json, os, re, subprocess, time
+from pathlib import Path
+
+from cluster import KEEP_BYTES, MIB, in_background, require, sequor
+from workload import RECORD_BYTES
+
+DISK = "used space (MiB)"
+MEMORY = "anonymous memory (MiB)"
+DESCRIPTORS = "descriptors"
+MAPPINGS = "mappings"
+GROWTH_MAX = 0.10
+# The windows 10 to 20 and the last ten must not overlap.
+COMPARISON_WINDOWS_MIN = 30
+
+# The terms of the formula in docs/operations.md.
+SEGMENT_BYTES = KEEP_BYTES // 16
+EXTRA_SEGMENTS = 12
+# What promised data may cost: a batch of `audit` in addition to its record, and one revision of the key history.
+BATCH_OVERHEAD_BYTES = 160
+REVISION_BYTES = 256
+
+# `promised` is the part of `level` that is due to the data that is promised to stay.
+Sample = collections.namedtuple("Sample", "windows level promised is_in_transfer")
+
+
+def process_levels(process):
+    """Returns nothing for a process that has exited."""
+    proc = Path(f"/proc/{process.pid}")
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+        if memory := re.search(r"RssAnon:\s*(\d+) kB", (proc / "status").read_text()):
+            return {
+                MEMORY: int(memory[1]) / 1024,
+                DESCRIPTORS: len(os.listdir(proc / "fd")),
+                MAPPINGS: (proc / "maps").read_bytes().count(b"\n"),
+            }
+    return {}
+
+
+def checkpoint_bytes(machine):
+    sizes = [0]
+    with contextlib.suppress(FileNotFoundError):
+        sizes.extend(path.stat().st_size for path in machine.data.glob("checkpoint-*"))
+    return max(sizes)
+
+
+class Levels:
+    def __init__(self, cluster, workload, faults):
+        self.cluster = cluster
+        self.workload = workload
+        self.faults = faults
+        self.revision = 0
+        # For each resource, the samples of each machine and of the gateway.
+        self.series = {resource: collections.defaultdict(list) for resource in (DISK, MEMORY, DESCRIPTORS, MAPPINGS)}
+        self.bounds = []
+        in_background(self._repeat, self._sample, 0.1)
+        in_background(self._repeat, self._read_revision, 5)
+
+    def _repeat(self, function, interval_s):
+        while not self.workload.is_stopping:
+            function()
+            time.sleep(interval_s)
+
+    def _read_revision(self):
+        self.revision = json.loads(sequor("kv get constant -o json"))["current_revision"]
+
+    def _sample(self):
+        windows = self.workload.windows
+        is_in_transfer = any(windows <= end for _, end in self.faults.transfers[-1:])
+        history_bytes = self.revision * REVISION_BYTES
+        promised_bytes = history_bytes + self.workload.steps * (RECORD_BYTES["audit"] + BATCH_OVERHEAD_BYTES)
+        promised = {DISK: 2 * promised_bytes / MIB, MEMORY: history_bytes / MIB}
+        checkpoints = 3 * max(map(checkpoint_bytes, self.cluster.machines))
+        bound = KEEP_BYTES + EXTRA_SEGMENTS * SEGMENT_BYTES + 2 * promised_bytes + checkpoints
+        # The hold of a transfer can double the log.
+        bound_mib = bound * (2 if windows < self.faults.held_until else 1) / MIB
+        self.bounds.append(Sample(windows, bound_mib, 0, is_in_transfer))
+        for machine in self.cluster.machines:
+            used_mib = machine.used_bytes() / MIB
+            for resource, level in (process_levels(machine.broker) | {DISK: used_mib}).items():
+                sample = Sample(windows, level, promised.get(resource, 0), is_in_transfer)
+                self.series[resource][machine.name].append(sample)
+            require(used_mib <= bound_mib, f"broker {machine.id} uses {used_mib:.0f} MiB of its disk at window "
+                                           f"{windows:.1f}, but the formula allows {bound_mib:.0f} MiB")
+        for resource, level in process_levels(self.cluster.gateway).items():
+            self.series[resource]["gateway"].append(Sample(windows, level, 0, is_in_transfer))
+
+    def check(self, windows):
+        """Prints the peaks between transfers. In a long run, compares the last ten windows with windows 10 to 20."""
+        starts = [10, windows - 10] if windows >= COMPARISON_WINDOWS_MIN else [windows - 10]
+        print(f"\n{'peak in the windows':36}" + "".join(f"{f'{start} to {start + 10}':>12}" for start in starts))
+        grown = []
+        for resource, owners in self.series.items():
+            for owner, samples in owners.items():
+                peaks = [peak(samples, start) for start in starts]
+                print(f"{resource:24}{owner:12}" + "".join(f"{level:12.1f}" for level in peaks))
+                if peaks[-1] > (1 + GROWTH_MAX) * peaks[0]:
+                    grown.append(f"{resource} of {owner}")
+        require(not grown, f"grown by more than {GROWTH_MAX:.0%}: {', '.join(grown)}")
+
+    def plot(self, path):
+        now = self.workload.windows
+        script = [
+            f"set terminal pngcairo size 1400,1100 font ',10'; set output '{path}'",
+            "set multiplot layout 4,1 title 'Levels by retention window. Faults and their transfers are grey.'",
+            f"set xrange [0:{max(now, 1)}]; set yrange [0:*]; set offsets 0, 0, graph 0.05, 0",
+            "set grid ytics; set lmargin 10; set rmargin 20; set key rmargin",
+        ]
+        for start, end in self.faults.transfers:
+            script.append(f"set object rectangle from {start}, graph 0 to {min(end, now)}, graph 1 behind "
+                          "fillcolor '#e8e8e8' fillstyle solid noborder")
+        for resource, owners in self.series.items():
+            lines = owners | ({"formula": self.bounds} if resource == DISK else {})
+            script.append(f"set ylabel '{resource}'")
+            script.append("plot " + ", ".join(f"'-' with lines title '{name}'" for name in lines))
+            for samples in lines.values():
+                script += [*(f"{sample.windows} {sample.level}" for sample in samples), "e"]
+        subprocess.run(["gnuplot"], input="\n".join(script) + "\n", text=True, check=True)
+
+
+def peak(samples, start):
+    """Returns the highest level between transfers in the ten windows from `start` on, apart from promised data."""
+    quiet = [sample for sample in samples if start <= sample.windows < start + 10 and not sample.is_in_transfer]
+    require(quiet, f"transfers ran throughout the windows {start} to {start + 10}")
+    return max(sample.level - sample.promised for sample in quiet)
