@@ -13,15 +13,20 @@ GROWTH_MAX = 0.10
 # The windows 10 to 20 and the last ten must not overlap.
 COMPARISON_WINDOWS_MIN = 30
 
-# The terms of the formula in docs/operations.md.
+# The default size of a segment.
 SEGMENT_BYTES = KEEP_BYTES // 16
-EXTRA_SEGMENTS = 12
 # What promised data may cost: a batch of `audit` in addition to its record, and one revision of the key history.
 BATCH_OVERHEAD_BYTES = 160
 REVISION_BYTES = 256
 
 # `promised` is the part of `level` that is due to the data that is promised to stay.
 Sample = collections.namedtuple("Sample", "windows level promised is_in_transfer")
+
+
+def disk_bound(promised_bytes, checkpoint_bytes, is_held):
+    """Returns the bytes that the formula in docs/operations.md allows. Transfers can double the log."""
+    bound = 1.25 * KEEP_BYTES + 8 * SEGMENT_BYTES + 3 * promised_bytes + 16 * checkpoint_bytes
+    return 2 * bound if is_held else bound
 
 
 def process_levels(process):
@@ -69,11 +74,9 @@ class Levels:
         is_in_transfer = any(windows <= end for _, end in self.faults.transfers[-1:])
         history_bytes = self.revision * REVISION_BYTES
         promised_bytes = history_bytes + self.workload.steps * (RECORD_BYTES["audit"] + BATCH_OVERHEAD_BYTES)
-        promised = {DISK: 2 * promised_bytes / MIB, MEMORY: history_bytes / MIB}
-        checkpoints = 3 * max(map(checkpoint_bytes, self.cluster.machines))
-        bound = KEEP_BYTES + EXTRA_SEGMENTS * SEGMENT_BYTES + 2 * promised_bytes + checkpoints
-        # The hold of a transfer can double the log.
-        bound_mib = bound * (2 if windows < self.faults.held_until else 1) / MIB
+        promised = {DISK: promised_bytes / MIB, MEMORY: history_bytes / MIB}
+        checkpoint = max(map(checkpoint_bytes, self.cluster.machines))
+        bound_mib = disk_bound(promised_bytes, checkpoint, is_held=windows < self.faults.held_until) / MIB
         self.bounds.append(Sample(windows, bound_mib, 0, is_in_transfer))
         for machine in self.cluster.machines:
             used_mib = machine.used_bytes() / MIB
@@ -114,7 +117,11 @@ class Levels:
             script.append(f"set ylabel '{resource}'")
             script.append("plot " + ", ".join(f"'-' with lines title '{name}'" for name in lines))
             for samples in lines.values():
-                script += [*(f"{sample.windows} {sample.level}" for sample in samples), "e"]
+                for previous, sample in zip(samples, samples[1:]):
+                    # An empty line interrupts the curve of a broker that was down.
+                    gap = "\n" if sample.windows - previous.windows > 1 / 4 else ""
+                    script.append(f"{gap}{sample.windows} {sample.level}")
+                script.append("e")
         subprocess.run(["gnuplot"], input="\n".join(script) + "\n", text=True, check=True)
 
 
