@@ -83,17 +83,18 @@ impl LogEventConverter {
                 })
             }
             EntryEffect::Commit(LoggedOp { op, .. }) if op.idempotency_key.is_some() => {
-                let keys = effect.key_changes().map(|change| revision_event(broker, change, None));
+                let keys = effect.key_changes().map(|change| revision_event(broker, &change, None));
                 return Ok([keys, None].into_iter().flatten());
             }
             EntryEffect::Commit(LoggedOp { op, .. }) => {
-                revision_change = effect.key_changes().map(|change| revision_event(broker, change, None));
+                revision_change = effect.key_changes().map(|change| revision_event(broker, &change, None));
                 let (producer, end) = (self.name(op.producer), op.first.plus(op.count.into()));
                 HistoryEvent::LogSkip { broker, producer, first: op.first.0, end: end.0 }
             }
             EntryEffect::EndSession(end) => {
-                let keys =
-                    effect.key_changes().map(|change| revision_event(broker, change, Some(end.op.session.0)));
+                let keys = effect
+                    .key_changes()
+                    .map(|change| revision_event(broker, &change, Some(end.op.session.0)));
                 return Ok([keys, None].into_iter().flatten());
             }
             _ => return Ok([None, None].into_iter().flatten()),
@@ -113,7 +114,7 @@ impl LogEventConverter {
 }
 
 /// Returns the event for a change of keys. For a deleted key range, the event names only the start of the range.
-fn revision_event(broker: u64, change: KeyChanges<'_>, ended: Option<u64>) -> HistoryEvent {
+fn revision_event(broker: u64, change: &KeyChanges<'_>, ended: Option<u64>) -> HistoryEvent {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut begin = 0;
     let pair = |written: &KeyWrite| match written {
