@@ -132,11 +132,12 @@ impl CoreStartupState {
         checkpoint.save(disk, priority)?;
         let bytes = checkpoint.bytes();
         drop(checkpoint);
-        let written = Checkpoint::load(disk, self.index())?.ok_or(SaveCheckpointError::Missing)?;
-        if let Err(error) = Self::from_checkpoint(&written) {
-            Checkpoint::remove(disk, self.index())?;
-            return Err(error.into());
-        }
+        let verify = || -> Result<Self, SaveCheckpointError> {
+            let written = Checkpoint::load(disk, self.index())?.ok_or(SaveCheckpointError::Missing)?;
+            Ok(Self::from_checkpoint(&written)?)
+        };
+        // An unverified file would displace a good checkpoint when the older ones are pruned.
+        verify().inspect_err(|_| _ = Checkpoint::remove(disk, self.index()))?;
         Ok((requirements, bytes))
     }
 

@@ -255,7 +255,8 @@ impl Repairer {
         Ok(())
     }
 
-    /// Replaces the transfer in `step` with a new one from the first peer that has a usable snapshot. Returns that peer.
+    /// Replaces the transfer in `step` with a new one from the first peer that has a usable snapshot. Returns that
+    /// peer.
     async fn start_over(
         &self,
         mut peers: Vec<BrokerId>,

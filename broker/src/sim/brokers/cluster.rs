@@ -605,7 +605,8 @@ impl SimWorld {
             .iter()
             .filter(|machine| !machine.corruption().is_empty() && machine.id != broker)
             .count();
-        // If the membership changes, any broker may become necessary for a quorum. So the corruption must be repairable.
+        // If the membership changes, any broker may become necessary for a quorum. So the corruption must be
+        // repairable.
         let is_log_only = self.checker.members().is_some();
         let is_tolerated = match self.checker.members() {
             Some(members) => {
