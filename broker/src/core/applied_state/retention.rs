@@ -56,7 +56,7 @@ struct PlanInputs {
 pub(in crate::core) struct RetentionScheduler {
     policy: RetentionPolicy,
     inputs: Option<PlanInputs>,
-    has_new_checkpoint: bool,
+    is_plan_outdated: bool,
     wants_checkpoint: bool,
     /// The log time at which the backoff of the no-op entries began, in milliseconds.
     no_op_start_ms: Option<u64>,
@@ -88,7 +88,7 @@ impl RetentionScheduler {
 
     /// Makes the next [`RetentionScheduler::plan`] evaluate the pins, because the checkpoints have changed.
     pub(super) fn handle_checkpoint(&mut self) {
-        self.has_new_checkpoint = true;
+        self.is_plan_outdated = true;
     }
 
     /// Determines the next step. Returns whether the active segment is to be rolled (`erasure.rs`).
@@ -104,7 +104,7 @@ impl RetentionScheduler {
             leader_term: applied.replica.is_leader().then(|| applied.replica.term()),
         };
         let before = self.inputs.replace(inputs);
-        if !std::mem::take(&mut self.has_new_checkpoint) && before == Some(inputs) {
+        if !std::mem::take(&mut self.is_plan_outdated) && before == Some(inputs) {
             return false;
         }
         let before = before.unwrap_or(inputs);
@@ -152,6 +152,7 @@ impl RetentionScheduler {
     pub(in crate::core) fn abort_relocation(&mut self) {
         self.relocation = None;
         self.slice_index = 0;
+        self.is_plan_outdated = true;
     }
 
     /// Resumes the relocation after a disk read.
