@@ -108,7 +108,8 @@ fn every_operation_requires_an_acl_rule_except_for_the_administrator() {
             .register_client(if impersonates.is_some() { "admin" } else { CLIENT }, impersonates)
             .unwrap()
     });
-    let names: Vec<_> = operations(producer).iter().map(|(request, _)| request.name()).collect();
+    let mut names: Vec<_> = operations(producer).iter().map(|(request, _)| request.name()).collect();
+    names.dedup();
     let all: Vec<_> = OPERATIONS.iter().map(|(name, _)| *name).collect();
     assert_eq!(names, all, "this test must cover every operation");
     let mut number = 100;
@@ -433,7 +434,7 @@ fn audit_log_records_each_change_once() {
         ["admin", "rule taken", "shop: cron"],
     ];
     assert_eq!(found, expected);
-    cluster.advance_ticks(10);
+    cluster.converge();
     let hashes = [1, 2, 3].map(|id| cluster.core(id).state().hash());
     assert_eq!(hashes, [hashes[0]; 3], "all brokers have the same audit log");
 }

@@ -133,6 +133,9 @@ fn repeatedly_corrupted_broker_keeps_its_log() {
             cluster.ready().await.unwrap();
         }
         assert!(repairs > rounds / 2, "only {repairs} of {rounds} rounds caused corruption");
+        // Startup does not read old segments, so only the scrub finds their corruption.
+        timeout(REPAIRED_WITHIN, wait_until_repaired(&cluster, two)).await.unwrap();
+        cluster.ready().await.unwrap();
         let end = cluster.status(two).unwrap().applied;
         for id in [one, two, three] {
             cluster.terminate(id).await.unwrap();

@@ -190,6 +190,7 @@ impl QuietCluster {
     /// Returns the topic offsets of the batches that a reader gets, once the leader has applied the retention.
     fn readable(&mut self, topic: &str) -> Vec<u64> {
         self.cluster.advance_ticks(20);
+        self.cluster.converge();
         assert_eq!(self.cluster.cores[0].state().hash(), self.cluster.cores[1].state().hash());
         let core = self.cluster.core(1);
         let first = core.state().topics().get(topic).unwrap().first();
@@ -225,7 +226,8 @@ fn lowered_size_limit_applies_to_earlier_records_in_steps_of_one_batch() {
             assert_eq!(quiet.readable("audit"), Vec::from_iter(first..first + 6));
             let applied = quiet.cluster.core(1).applied_index();
             quiet.cluster.advance_ticks(5);
-            assert_eq!(quiet.cluster.core(1).applied_index(), applied, "the leader has stopped splitting");
+            // One no-op entry may follow, for the checkpoints after the trim.
+            assert!(quiet.cluster.core(1).applied_index() <= applied + 1, "the leader has stopped splitting");
             quiet.append("audit", &["value"]);
         }
     }

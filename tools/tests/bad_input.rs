@@ -93,7 +93,7 @@ fn invalid_broker_configuration_is_reported_and_leaves_the_data_untouched() {
             &[
                 not_valid[0],
                 not_valid[1],
-                "  because: TOML parse error at line 24, column 1",
+                "  because: TOML parse error at line 25, column 1",
                 "unknown field `crt`, expected one of `ca_peers`, `ca_clients`, `cert`, `key`",
             ],
         ),

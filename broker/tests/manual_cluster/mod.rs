@@ -192,6 +192,17 @@ impl ManualCluster {
         }
     }
 
+    /// Advances time until all brokers have applied the same entries.
+    pub(crate) fn converge(&mut self) {
+        for _ in 0..100 {
+            if self.cores.iter().all(|core| core.applied_index() == self.cores[0].applied_index()) {
+                return;
+            }
+            self.advance_ticks(1);
+        }
+        panic!("the brokers do not converge");
+    }
+
     /// Sets the wall clocks, and advances time until the leader has learned of them. The clocks show these times when
     /// this returns.
     pub(crate) fn set_clocks(&mut self, wall_times_ms: [u64; 3]) {
