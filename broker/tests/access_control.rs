@@ -112,7 +112,7 @@ fn every_operation_requires_an_acl_rule_except_for_the_administrator() {
     names.dedup();
     let all: Vec<_> = OPERATIONS.iter().map(|(name, _)| *name).collect();
     assert_eq!(names, all, "this test must cover every operation");
-    let mut number = 100;
+    let mut number = 50;
     let mut change = |cluster: &mut ManualCluster, op| {
         number += 1;
         let changed = response_to(cluster, ClientId::default(), transact(number, vec![op]));
