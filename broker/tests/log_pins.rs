@@ -2,8 +2,8 @@
 
 use sequor_broker::core::{HOLD_LEASE_US, Subscription, TransferId, applied_state::snapshot::Snapshot};
 use sequor_client::protocol::{
-    KeyChange, KeyRange, KeyValue, LogPinHolder, Offset, Op, RangeQuery, RangeRequest, RecordFilter,
-    Response, RetainRequest, Revision, TopicRetention, WatchRequest,
+    BrokerId, KeyChange, KeyRange, KeyValue, LogPinHolder, Offset, Op, RangeQuery, RangeRequest,
+    RecordFilter, Response, RetainRequest, Revision, TopicRetention, WatchRequest,
 };
 use sequor_state::entry_effects::FEATURE_LEVEL;
 
@@ -149,4 +149,19 @@ fn hold_keeps_trimmed_segments_up_to_its_size_limit_and_until_its_lease_expires(
     cluster.now = now + HOLD_LEASE_US;
     cluster.run_until_idle();
     assert_eq!(cluster.core(2).poll_segment_deletion().unwrap().run().unwrap(), 4);
+}
+
+#[test]
+fn repeated_snapshot_requests_do_not_raise_the_size_limit_of_the_hold() {
+    let mut cluster = ManualCluster::with_leader();
+    let producer = cluster.open("p");
+    let mut next = 0;
+    for attempt in 1..=3 {
+        let now = cluster.now;
+        cluster.core(2).handle_snapshot_request(now, BrokerId(3), None);
+        next = fill_segments(&mut cluster, producer, next);
+        trim_all(&mut cluster);
+        wait_for_space(&mut cluster);
+        assert_eq!(segments(&mut cluster, 2), 5, "attempt {attempt}");
+    }
 }

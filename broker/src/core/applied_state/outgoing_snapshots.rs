@@ -58,8 +58,7 @@ impl BrokerCore {
         let transfer =
             OutgoingSnapshot { active_at: now, match_index, log_end, ..OutgoingSnapshot::default() };
         self.outgoing_snapshots.insert(peer, transfer);
-        self.release_log(TransferId::Snapshot(peer));
-        self.hold_log_for(now, peer, 0);
+        self.hold_log(now, TransferId::Snapshot(peer), 0);
     }
 
     /// Records the progress of a peer that is fetching a snapshot from this broker or from another one.
@@ -75,11 +74,7 @@ impl BrokerCore {
             transfer.next_index = report.next_index;
         }
         let next_index = transfer.next_index;
-        self.hold_log_for(now, peer, next_index);
-    }
-
-    fn hold_log_for(&mut self, now: MonotonicTime, peer: BrokerId, next_index: Index) {
-        self.hold_log(now, TransferId::Snapshot(peer), next_index.max(self.log().first_index()));
+        self.hold_log(now, TransferId::Snapshot(peer), next_index);
     }
 
     /// Advances the holds of the followers that are catching up, and releases those that are no longer needed.
@@ -97,7 +92,7 @@ impl BrokerCore {
                     progress: None,
                     log_end: None,
                 };
-                self.hold_log_for(now, peer, next_index);
+                self.hold_log(now, TransferId::Snapshot(peer), next_index);
                 has_caught_up = self.log().segment_first_indexes().next_back() <= Some(next_index);
             }
             // A follower that has kept its log acknowledges nothing new in an idle cluster.

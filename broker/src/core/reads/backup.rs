@@ -108,7 +108,7 @@ impl BrokerCore {
     pub(in crate::core) fn update_backup_hold(&mut self, now: MonotonicTime, request: BackupChunkRequest) {
         match request {
             BackupChunkRequest::Hold { backup, from } => {
-                self.hold_log(now, TransferId::Backup(backup), from.max(self.log().first_index()));
+                self.hold_log(now, TransferId::Backup(backup), from);
             }
             BackupChunkRequest::Release { backup } => self.release_log(TransferId::Backup(backup)),
             BackupChunkRequest::Checkpoint { .. } | BackupChunkRequest::Log { .. } => {}
