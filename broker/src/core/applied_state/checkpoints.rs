@@ -89,7 +89,10 @@ impl BrokerCore {
     pub(in crate::core) fn update_holds(&mut self, now: MonotonicTime) {
         let free_bytes_min = FREE_SEGMENTS_MIN * self.log().settings().segment_bytes;
         let is_low = self.host_stats.disk_space.is_some_and(|space| space.free < free_bytes_min);
-        self.pins.holds.update(now, is_low || self.replica.exhausted_resource().is_some());
+        // Deleting held segments frees space, descriptors and mappings, but does not make the state smaller.
+        let exhausted =
+            self.replica.exhausted_resource().filter(|kind| *kind != SegmentResourceKind::Checkpoint);
+        self.pins.holds.update(now, is_low || exhausted.is_some());
     }
 
     /// Determines the next step that frees disk space, and rolls the active segment if it is old.
