@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quinn::{Connecting, ConnectionError, Endpoint, Incoming, ServerConfig, TokioRuntime};
+use quinn::{Connecting, ConnectionError, Endpoint, Incoming, ServerConfig};
 use rustls::pki_types::CertificateDer;
 use sequor_protocol::{
     BrokerId, ConnectionRejectReason, ConnectionStats, Incarnation, Rejection, Request, RequestMetadata,
@@ -26,6 +26,7 @@ use sequor_transport::{
     close_codes::CloseCode,
     quic::{self, QuicEndpointRole, QuicSettings},
     relay::TunnelLayer,
+    small_buffer_socket::open_endpoint,
 };
 use sequor_wal::Disk;
 use tokio::{
@@ -109,7 +110,7 @@ impl BrokerEndpoint {
         let mut address = self.may_open_sockets.then_some(self.local_address)?;
         address.set_port(0);
         let config = quic::endpoint_config(self.settings.mtu);
-        Endpoint::new(config, None, quic::socket(address).ok()?, Arc::new(TokioRuntime)).ok()
+        open_endpoint(config, quic::socket(address).ok()?).ok()
     }
 
     /// Closes all connections, and waits briefly for the remote ends to be notified. Returns `false` on timeout.

@@ -8,7 +8,6 @@
 //! | `silent_path.rs` | replaces a connection whose packets no longer arrive |
 //! | `attempt_errors.rs` | why all paths have failed |
 //! | `udp_endpoints.rs`, `tunnel.rs` | the client's UDP sockets, and the socket of a relayed connection |
-//! | `small_buffer_socket.rs` | limits the receive buffer of a UDP socket |
 //! | `credentials.rs`, `tls.rs`, `dev_cluster_mismatch.rs` | the authentication of both ends |
 //! | `test_transport.rs` | a transport that replaces QUIC for a simulated cluster |
 //!
@@ -24,7 +23,6 @@ pub(crate) mod driver_commands;
 pub(crate) mod io_driver;
 pub(crate) mod path_history;
 mod silent_path;
-mod small_buffer_socket;
 #[cfg(feature = "test-transport")]
 #[doc(hidden)]
 pub mod test_transport;

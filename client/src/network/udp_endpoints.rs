@@ -15,10 +15,10 @@ use std::{
 };
 
 use quinn::{ClientConfig, Connection, Endpoint};
-use sequor_transport::quic;
+use sequor_transport::{quic, small_buffer_socket::open_endpoint};
 use tokio::net::UdpSocket;
 
-use crate::network::{connection_error::BrokerConnectionError, small_buffer_socket::open_endpoint};
+use crate::network::connection_error::BrokerConnectionError;
 
 /// The QUIC endpoints of a client, which are opened on demand.
 #[derive(Debug)]

@@ -13,3 +13,4 @@ pub mod context_file;
 pub mod crypto;
 pub mod quic;
 pub mod relay;
+pub mod small_buffer_socket;

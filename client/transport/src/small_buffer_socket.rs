@@ -1,8 +1,8 @@
 //! A UDP socket for which quinn allocates no more receive buffer than the kernel can fill.
 //!
 //! quinn reserves 32 buffers of 64 packets for each endpoint, which is 13 MB with the default MTU. But generic receive
-//! offload (GRO) merges packets into at most 64 KiB. A client opens a new endpoint for each retry (`udp_endpoints.rs`),
-//! and the allocator zeroes the memory that it reuses, so the unused part would cost both memory and CPU time.
+//! offload (GRO) merges packets into at most 64 KiB. Clients and brokers open a new endpoint for each retry, and the
+//! allocator zeroes the memory that it reuses, so the unused part would cost both memory and CPU time.
 
 use std::{
     io,
@@ -20,8 +20,12 @@ use quinn::{
 /// The most bytes that the kernel returns as one datagram: the limit of UDP's length field.
 const DATAGRAM_BYTES_MAX: u64 = 64 << 10;
 
-/// Opens a client endpoint on `socket`.
-pub(super) fn open_endpoint(config: EndpointConfig, socket: UdpSocket) -> io::Result<Endpoint> {
+/// Opens an endpoint for outgoing connections on `socket`.
+///
+/// # Errors
+///
+/// Returns an I/O error if the socket cannot be configured, or registered with the runtime.
+pub fn open_endpoint(config: EndpointConfig, socket: UdpSocket) -> io::Result<Endpoint> {
     let inner = TokioRuntime.wrap_udp_socket(socket)?;
     let segments = DATAGRAM_BYTES_MAX.div_ceil(config.get_max_udp_payload_size()) as usize;
     let socket = Arc::new(SmallBufferSocket { inner, segments });
