@@ -226,15 +226,17 @@ fn write_file(path: &Path, chunks: &[&[u8]], priority: &IoPriority) -> io::Resul
     let mut file = BufWriter::with_capacity(WRITE_BYTES, File::create(path)?);
     // One large sync would delay the log's syncs, and so would many small ones, because each commits the file
     // system's journal. So the data is flushed in parts, with pauses, before this thread waits for the final sync.
-    let (mut part, mut parts) = (0, 0);
+    let mut part_bytes = 0;
+    let mut parts = 0;
     for step in chunks.iter().flat_map(|chunk| chunk.chunks(WRITE_BYTES)) {
         file.write_all(step)?;
-        part += step.len();
-        if part < PART_BYTES {
+        part_bytes += step.len();
+        if part_bytes < PART_BYTES {
             continue;
         }
         file.flush()?;
-        (part, parts) = (0, parts + 1);
+        part_bytes = 0;
+        parts += 1;
         if parts % PARTS_PER_SYNC == 0 {
             file.get_ref().sync_data()?;
         } else {

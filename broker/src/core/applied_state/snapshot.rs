@@ -147,7 +147,7 @@ impl Snapshot {
                 return Ok(SnapshotInstallStep::Backfill { file });
             }
         }
-        self.replace_log(disk, identity, settings)
+        self.replace_log_until(until, disk, identity, settings)
     }
 
     /// Deletes the local log, and starts to receive this snapshot's log. Blocks on disk I/O.
@@ -162,10 +162,20 @@ impl Snapshot {
         identity: &BrokerIdentity,
         settings: LogSettings,
     ) -> Result<SnapshotInstallStep, SyncError> {
-        let until = match self.decode() {
-            Ok(start) => start.position(),
-            Err(reason) => return Ok(SnapshotInstallStep::Unusable(reason)),
-        };
+        match self.decode() {
+            Ok(start) => self.replace_log_until(start.position(), disk, identity, settings),
+            Err(reason) => Ok(SnapshotInstallStep::Unusable(reason)),
+        }
+    }
+
+    /// Like [`Self::replace_log`], for a valid snapshot whose checkpoint ends with the entry `until`.
+    fn replace_log_until(
+        &self,
+        until: EntryId,
+        disk: &Arc<dyn Disk>,
+        identity: &BrokerIdentity,
+        settings: LogSettings,
+    ) -> Result<SnapshotInstallStep, SyncError> {
         let end = acknowledged_end(&**disk, identity)?;
         match end {
             Some(end) if end.is_superseded_by(until.index, until.term) => {}
@@ -229,6 +239,6 @@ pub fn acknowledged_end(disk: &dyn Disk, identity: &BrokerIdentity) -> Result<Op
     }
 }
 
-fn incarnation(identity: &BrokerIdentity) -> [u8; 16] {
+pub(super) fn incarnation(identity: &BrokerIdentity) -> [u8; 16] {
     identity.incarnation.expect("the incarnation is generated before the log is first opened")
 }

@@ -12,7 +12,7 @@ use sequor_wal::{
     sections_file::MultiSectionFileError, snapshot_install,
 };
 
-use super::snapshot::{Snapshot, SnapshotInstallStep};
+use super::snapshot::{Snapshot, SnapshotInstallStep, incarnation};
 
 /// Number of received bytes that stay in the page cache.
 const PAGE_CACHE_BYTES: u64 = 16 << 20;
@@ -39,11 +39,9 @@ impl SnapshotReceiver {
     ) -> Result<SnapshotInstallStep, SyncError> {
         let incoming = snapshot_install::incoming(disk);
         let range = MissingEntryRange { prev_entry: snapshot.prev_entry, last_entry: last };
-        let incarnation =
-            identity.incarnation.expect("the incarnation is generated before the log is first opened");
         let staged = Checkpoint::write_raw(&*incoming, snapshot.index, &snapshot.content)
             // Recovery of the staged log requires a vote file with the term of its entries. It is never installed.
-            .and_then(|()| Vote { term: last.term, voted_for: 0 }.create(&*incoming, incarnation));
+            .and_then(|()| Vote { term: last.term, voted_for: 0 }.create(&*incoming, incarnation(identity)));
         match staged {
             Ok(()) => Self::open(range, disk, identity, settings),
             Err(error) if is_exhausted(&error.source) => abort(disk, SnapshotInstallStep::DiskFull),

@@ -595,7 +595,7 @@ impl KvView {
     }
 
     /// Iterates over the keys from `from` on in ascending order, with their current versions.
-    pub fn iter_live_from(&self, from: &[u8]) -> impl Iterator<Item = (Bytes, KeyVersion<'_>)> {
+    pub(crate) fn iter_live_from(&self, from: &[u8]) -> impl Iterator<Item = (Bytes, KeyVersion<'_>)> {
         self.live.range(from, None).map(|entry| (entry.key().into(), KeyVersion::decode(entry.content)))
     }
 
