@@ -137,6 +137,7 @@ const SWARM: &[&str] = &[
     "broker closed the connection on garbage",
     "log truncated on conflict",
     "batch split by the client",
+    "disk bound checked between faults",
     "disk error",
     "disk full",
     "fault: bit rot",

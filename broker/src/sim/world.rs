@@ -14,7 +14,7 @@ use rand_chacha::{
     ChaCha8Rng,
     rand_core::{Rng, SeedableRng},
 };
-use sequor_protocol::{BrokerId, BrokerStatus, LogPinHolder};
+use sequor_protocol::{BrokerId, BrokerStatus};
 use sequor_state::{
     cluster::initial_state::{ClusterWideSettings, InitialClusterConfig, Member},
     cpu_cost::CostMeter,
@@ -51,6 +51,8 @@ use crate::core::{BrokerCore, time::MonotonicTime};
 const FAULT_PHASE_END: MonotonicTime = MonotonicTime::from_ms(60_000);
 /// The end of the fault phase in the profiles with much data, where each second costs far more to simulate.
 const SHORT_FAULT_PHASE_END: MonotonicTime = MonotonicTime::from_ms(15_000);
+/// Interval between two checks of the brokers' disks during the fault phase, in microseconds.
+const DISK_CHECK_INTERVAL_US: u64 = 10_000_000;
 /// Number of entries between two checkpoints in [`FaultProfile::Limits`], whose states are large.
 const LIMITS_CHECKPOINT_ENTRIES: u64 = 200;
 /// Time after the last fault within which the cluster must be healthy again, in microseconds.
@@ -404,7 +406,10 @@ impl SimWorld {
             self.run_until(from)?;
             self.checker.forbid_elections();
         }
-        self.run_until(self.fault_phase_end)?;
+        while self.now < self.fault_phase_end {
+            self.run_until(self.fault_phase_end.min(self.now + DISK_CHECK_INTERVAL_US))?;
+            self.check_disks()?;
+        }
         self.flow_control_checker.take().map_or(Ok(()), FlowControlChecker::check)?;
         self.clear_faults()?;
         self.response_checker.require_responses();
@@ -557,20 +562,24 @@ impl SimWorld {
             .any(|(_, core)| core.is_leader() && core.retention_status().is_reclaiming)
     }
 
-    /// Checks the disks of the members. A follower may still wait for a checkpoint, and a transfer may hold the log.
-    fn check_disks(&self) -> Result<(), InvariantViolation> {
+    /// Checks the disks of the members. The size of a log is bounded only at a *quiet point*: the broker and a leader
+    /// with its state have both finished freeing space.
+    fn check_disks(&mut self) -> Result<(), InvariantViolation> {
+        let mut quiet = Vec::new();
         for (machine, core) in self.checkpointing_members() {
-            if machine.corruption().is_empty() {
+            if machine.corruption().is_empty() && !machine.disk().is_down() && self.losses.all_detected() {
                 disk_usage::check_transfer_source(core, machine.disk())?;
             }
-            let status = core.retention_status();
-            let is_held = status
-                .pins
-                .iter()
-                .any(|pin| matches!(pin.holder, LogPinHolder::Snapshot(_) | LogPinHolder::Backup));
-            if !status.is_reclaiming && !is_held {
-                disk_usage::check_disk_bound(core, self.checker.archive())?;
+            if disk_usage::has_finished_reclaiming(core) {
+                quiet.push(core);
             }
+        }
+        let Some(leader) = quiet.iter().find(|core| core.is_leader()) else { return Ok(()) };
+        for core in quiet.iter().filter(|core| core.applied_index() == leader.applied_index()) {
+            disk_usage::check_disk_bound(core, self.checker.archive())?;
+        }
+        if self.now < self.fault_phase_end {
+            self.coverage.record("disk bound checked between faults");
         }
         Ok(())
     }

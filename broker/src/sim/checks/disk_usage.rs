@@ -4,6 +4,7 @@
 //! The checker reads the broker's files and the entries of the whole run. It does not use the broker's pins.
 
 use bytes::Bytes;
+use sequor_protocol::LogPinHolder;
 use sequor_state::{
     entry_effects::{EntryEffect, EntryEffectIter},
     topics::extent::Extent,
@@ -35,6 +36,14 @@ pub(in crate::sim) fn check_transfer_source(
         }
     }
     Ok(())
+}
+
+/// Returns whether a broker has nothing left to free. A transfer or a full disk may keep it from doing so.
+pub(in crate::sim) fn has_finished_reclaiming(core: &BrokerCore) -> bool {
+    let status = core.retention_status();
+    let is_held =
+        status.pins.iter().any(|pin| matches!(pin.holder, LogPinHolder::Snapshot(_) | LogPinHolder::Backup));
+    !status.is_reclaiming && !is_held && core.status().exhausted.is_none()
 }
 
 /// Checks that the trimmed part of a broker's log is at most twice the data that must stay, apart from rounding.
