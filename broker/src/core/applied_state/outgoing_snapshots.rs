@@ -120,7 +120,7 @@ impl BrokerCore {
     }
 
     /// Returns whether a new checkpoint would supersede the log of a peer, and the one at index `newest` does not.
-    pub(super) fn is_checkpoint_awaited_by_peer(&self, newest: Index) -> bool {
+    pub(crate) fn is_checkpoint_awaited_by_peer(&self, newest: Index) -> bool {
         let supersedes =
             |end: LogEnd, index| end.is_superseded_by(index, self.log().term(index).unwrap_or(0));
         let mut ends = self.outgoing_snapshots.values().filter_map(|transfer| transfer.log_end);

@@ -61,8 +61,8 @@ pub(in crate::core) struct RetentionScheduler {
     /// The log time at which the backoff of the no-op entries began, in milliseconds.
     no_op_start_ms: Option<u64>,
     relocation: Option<Relocation>,
-    /// The log's first offset when the relocation began. A relocation that falls behind the trims is not throttled.
-    relocation_first_offset: Offset,
+    /// The relocation is throttled until the log has written this many bytes: its own slices, and one segment.
+    throttled_until_bytes: u64,
     is_reading_disk: bool,
     /// The index of the last slice that this leader has proposed.
     slice_index: Index,
@@ -122,7 +122,8 @@ impl RetentionScheduler {
         }
         if inputs.leader_term.is_some() && self.relocation.is_none() && !is_injected("no-relocation") {
             self.relocation = self.next_relocation_end(pins, applied).map(Relocation::new);
-            self.relocation_first_offset = state.first();
+            self.throttled_until_bytes =
+                applied.log().counters().block_bytes + applied.log().settings().segment_bytes;
         }
         roll_time_ms(applied, self.policy).is_some_and(|roll_ms| roll_ms <= state.log_time_ms())
     }
@@ -223,12 +224,13 @@ impl RetentionScheduler {
             now >= self.next_slice_at && !self.is_reading_disk && applied.state.index() >= self.slice_index;
         let Some(relocation) = self.relocation.as_mut().filter(|_| is_due) else { return Ok(Vec::new()) };
         let is_throttled =
-            !is_reclaim_urgent(applied) && applied.machine().first() == self.relocation_first_offset;
+            !is_reclaim_urgent(applied) && applied.log().counters().block_bytes < self.throttled_until_bytes;
         let bytes_max = if is_throttled { SLICE_BYTES } else { 4 * SLICE_BYTES };
         let bytes_max = bytes_max.min(applied.log().settings().entry_data_bytes_max() / 8);
         let (operations, fetches) = relocation.next_slice(applied, head, bytes_max)?;
         if !operations.is_empty() {
             self.slice_index = applied.replica.next_index();
+            self.throttled_until_bytes += operations.iter().map(Operation::bytes_max).sum::<usize>() as u64;
         }
         // A chain of batches may need a disk read for each one, so only a write or a scan starts a pause.
         if is_throttled && (!operations.is_empty() || fetches.is_empty()) {

@@ -159,6 +159,11 @@ impl Checkpointer {
         interval.max(self.sizes[0] * LOG_TO_CHECKPOINT_SIZE_RATIO)
     }
 
+    /// Returns whether clients wait for the space that the next checkpoint frees, or a peer waits for a snapshot.
+    fn is_urgent(&self, core: &BrokerCore) -> bool {
+        core.is_reclaim_urgent() || core.is_checkpoint_awaited_by_peer(self.newest.index)
+    }
+
     /// Handles the result of the checkpoint thread, and gives it the next task that is due.
     pub(in crate::io) fn poll(&mut self, now: MonotonicTime, core: &mut BrokerCore) {
         let mut has_just_reserved = false;
@@ -173,7 +178,7 @@ impl Checkpointer {
             // A throttled checkpoint must not let the log outgrow its size limit.
             let is_overtaken = core.retention_policy().bytes.is_some()
                 && core.log().counters().block_bytes >= started.log_bytes + self.interval_bytes(core);
-            priority.set_high(is_overtaken || core.is_reclaim_urgent());
+            priority.set_high(is_overtaken || self.is_urgent(core));
         }
         if self.is_busy {
             return;
@@ -258,8 +263,7 @@ impl Checkpointer {
         {
             return core.is_checkpoint_due(self.newest.index, 1);
         }
-        (idle_us >= pause_us || core.is_reclaim_urgent())
-            && core.is_checkpoint_due(self.newest.index, u64::MAX)
+        (idle_us >= pause_us || self.is_urgent(core)) && core.is_checkpoint_due(self.newest.index, u64::MAX)
     }
 
     fn due_checkpoint(&mut self, now: MonotonicTime, core: &mut BrokerCore) -> Option<CheckpointTask> {
@@ -271,7 +275,7 @@ impl Checkpointer {
             }
         };
         let priority = IoPriority::default();
-        priority.set_high(core.is_reclaim_urgent());
+        priority.set_high(self.is_urgent(core));
         self.in_progress = Some((CheckpointMark::of(core), priority.clone()));
         let initial_checkpoint =
             std::mem::take(&mut self.has_corrupt).then(|| core.initial_checkpoint().into());
