@@ -250,7 +250,9 @@ fn broker(broker: &BrokerOverview, now_ms: i64) -> (TopRow, [String; 11]) {
     };
     let cells = [
         broker.id.to_string(),
-        state.to_owned(),
+        broker
+            .snapshot
+            .map_or_else(|| state.to_owned(), |progress| format!("snapshot {}%", progress.percent)),
         or_dash(last.map(|it| it.version.clone())),
         now(|it| Some(format_coarse_ms(it.uptime_ms))),
         or_dash(broker.lag_entries.map(format_thousands)),

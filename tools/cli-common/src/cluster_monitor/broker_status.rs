@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use sequor_client::protocol::{BrokerRates, BrokerReadiness, GetStatusResponse, RaftRole};
+use sequor_client::protocol::{BrokerRates, BrokerReadiness, GetStatusResponse, RaftRole, SnapshotProgress};
 use serde::Serialize;
 
 use crate::{
@@ -24,6 +24,9 @@ pub struct BrokerOverview {
     pub voter: bool,
     /// Whether the broker responded to this poll.
     pub reachable: bool,
+    /// The progress of the snapshot that the broker is receiving. It does not respond to clients meanwhile.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<SnapshotProgress>,
     /// Number of committed entries missing from the broker's log. An upper bound for an unreachable broker.
     pub lag_entries: Option<u64>,
     /// The metrics that the broker last reported. `None` if it has never responded.
@@ -150,6 +153,7 @@ impl BrokerTracker {
                 address: excerpt(row.address.as_bytes()),
                 voter: row.voter,
                 reachable: row.reachable,
+                snapshot: row.snapshot,
                 lag_entries: metrics.as_ref().map(|metrics| committed.saturating_sub(metrics.last_index)),
                 metrics,
             }

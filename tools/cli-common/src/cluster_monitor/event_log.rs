@@ -270,6 +270,7 @@ mod tests {
             address: String::new(),
             voter: true,
             reachable: true,
+            snapshot: None,
             lag_entries: Some(0),
             metrics: Some(metrics),
         }

@@ -68,7 +68,7 @@ class Card {
       leader: "leader",
       follower: current?.role,
       candidate: "no leader",
-      unreachable: halt ?? "unreachable",
+      unreachable: halt ?? (broker.snapshot ? "catching up" : "unreachable"),
     };
     set(this.element, { className: `broker ${role}` });
     set(this.badge, { textContent: labels[role] });
@@ -116,7 +116,8 @@ function cells(stored, end, pending) {
   return records;
 }
 
-function describeReplication({ metrics, reachable, lag_entries: lagEntries }, missing, pending) {
+function describeReplication({ metrics, reachable, snapshot, lag_entries: lagEntries }, missing, pending) {
+  if (snapshot) return `Receiving a snapshot: ${snapshot.percent}%, ${formatBytes(snapshot.received_bytes)}.`;
   if (!metrics) return "No response yet.";
   if (reachable && metrics.condition) return `Not ready: ${metrics.condition}.`;
   // An unreachable broker may have received more records since its last response.
