@@ -8,6 +8,7 @@ KEEP_BYTES = 256 * MIB
 TIMEOUT_S = 120
 LOGS = Path("logs")
 # The test has its own network namespace, so all ports are free.
+BROKER_PORTS = range(7400, 7403)
 KAFKA_ADDRESS = "127.0.0.1:9092"
 
 # The first item ends the test: an exception from any thread, or None after the last check.
@@ -69,6 +70,9 @@ class Process(subprocess.Popen):
     def _describe_exit(self):
         last_line = self.log.read_text().strip().rpartition("\n")[2]
         return f"{self.name} exited with code {self.returncode}: {last_line}"
+
+    def log_since(self, position):
+        return self.log.read_bytes()[position:]
 
     def require_success(self):
         require(self.wait(TIMEOUT_S) == 0, self._describe_exit())

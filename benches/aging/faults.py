@@ -3,11 +3,11 @@
 The broker on the first machine and the gateway are never restarted, because a restart would hide a leak. The other two
 machines take turns as the victim.
 """
-import contextlib, math, mmap, random, shutil
+import contextlib, math, mmap, random, re, shutil, signal
 from pathlib import Path
 from subprocess import PIPE
 
-from cluster import KEEP_BYTES, MIB, Process, in_background, require, sequor, wait_for
+from cluster import BROKER_PORTS, KEEP_BYTES, MIB, Process, in_background, require, sequor, wait_for
 from workload import RECORD_BYTES, describe_topic, value, verify_topic
 
 CYCLE_WINDOWS = 10
@@ -24,6 +24,33 @@ def mapped(path):
 
 def flip_bit(content, start, length):
     content[start + random.randrange(length)] ^= 1 << random.randrange(8)
+
+
+def broker_sockets():
+    """Returns the inodes of the brokers' listening sockets."""
+    rows = (line.split() for line in Path("/proc/net/udp").read_text().splitlines()[1:])
+    return {row[9] for row in rows if int(row[1].partition(":")[2], 16) in BROKER_PORTS}
+
+
+def interrupt_snapshot(victim):
+    """Kills a broker once `member list` shows the progress of its snapshot, and checks that it resumes the transfer."""
+    def reported_mib():
+        # The transfer must not finish while the command runs.
+        victim.broker.send_signal(signal.SIGSTOP)
+        progress = re.search(r"receiving a snapshot: \d+%, (\d+) MiB", sequor("member list -o table"))
+        victim.broker.send_signal(signal.SIGCONT)
+        return progress and int(progress[1])
+
+    def resumed_transfer():
+        return re.search(rb"resuming the snapshot transfer at \d+%, (\d+) MiB", victim.broker.log_since(log_start))
+
+    wait_for("a part of the snapshot", lambda: len(list(victim.data.glob("incoming-segment-*"))) > 2, 0.01)
+    stored_mib = wait_for("the progress of the snapshot", reported_mib, 0.01)
+    victim.broker.stop()
+    log_start = victim.broker.log.stat().st_size
+    victim.start()
+    resumed_mib = int(wait_for("the transfer to resume", resumed_transfer)[1])
+    require(resumed_mib >= stored_mib, f"broker {victim.id} had {stored_mib} MiB, but resumed at {resumed_mib} MiB")
 
 
 class Faults:
@@ -95,6 +122,7 @@ class Faults:
         sequor(f"member replace cluster {victim.id}")
         self._allow_hold()
         victim.install(new_id, f"cluster/member-{new_id}")
+        interrupt_snapshot(victim)
         sequor(f"member promote {new_id}")
 
     def corrupt_log(self, victim):
@@ -102,7 +130,7 @@ class Faults:
         log_start = victim.broker.log.stat().st_size
 
         def is_detected():
-            return b"is corrupt" in victim.broker.log.read_bytes()[log_start:]
+            return b"is corrupt" in victim.broker.log_since(log_start)
 
         def flip_and_read():
             # The broker no longer has a copy of this record in its memory.
@@ -123,7 +151,11 @@ class Faults:
             return False
 
         self._allow_hold()
+        sockets = broker_sockets()
         wait_for(f"broker {victim.id} to detect a flipped bit", flip_and_read)
+        self.cluster.wait_until_caught_up()
+        # A port cannot be bound again while old connections drain.
+        require(len(sockets & broker_sockets()) == len(BROKER_PORTS), f"broker {victim.id} has closed its socket")
 
     def outlast_retention(self, victim):
         """Keeps a broker down until the others have deleted the end of its log, so that it needs a snapshot."""
