@@ -140,6 +140,20 @@ fn lose_any_sector(harness: &Harness, state: EntryId) {
 }
 
 #[test]
+fn later_block_at_the_start_of_a_segment_is_not_taken_for_its_first() {
+    let mut harness = Harness::new();
+    for _ in 0..30 {
+        let index = harness.put(1, "one sector");
+        harness.log.set_commit(index);
+    }
+    let disk = harness.disk.durable_copy();
+    disk.overwrite(&segment(2), 512, &harness.image(&segment(2))[1536..2048]);
+    let plan = RepairPlan::plan(&disk, &identity(), start(), &segment(2)).unwrap();
+    plan.write(&disk, &mut peer(&harness)).unwrap();
+    assert_eq!(all_entries(&opened(&disk).unwrap()), all_entries(&harness.log));
+}
+
+#[test]
 fn loss_of_whole_segments_is_repaired() {
     let harness = log();
     let (original, mut peer) = (all_entries(&harness.log), peer(&harness));

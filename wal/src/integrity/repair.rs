@@ -181,7 +181,10 @@ impl RepairPlan {
         let verified = verified_predecessor(&header, &first);
         let earlier = match verified {
             // The fault is in this segment, and its start is known, so the earlier segments need not be read.
-            Some(end) if is_corrupt => EarlierSegments { previous: None, end, committed: start },
+            // With a corrupt header, a repair of the previous segment has not seen that start, and may end too early.
+            Some(end) if is_corrupt && first_block(disk, id)?.is_some() => {
+                EarlierSegments { previous: None, end, committed: start }
+            }
             _ => EarlierSegments::read(disk, &names, id, incarnation, start)?,
         };
         let claimed =
@@ -679,7 +682,8 @@ fn first_block_if(
 fn verified_predecessor(header: &SegmentHeader, from: &Bytes) -> Option<EntryId> {
     let first = block::BlockHeader::decode(from.first_chunk()?, from.len() as u64).ok()?;
     let before = first.predecessor();
-    let is_own = first.segment == header.segment;
+    // A misdirected write may have put a later block here.
+    let is_own = first.segment == header.segment && first.kind != BlockKind::Follows;
     (is_own && salvage_block(&first, from).next().is_some_and(|salvaged| salvaged.prev_entry == before))
         .then_some(before)
 }
