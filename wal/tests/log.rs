@@ -293,3 +293,16 @@ fn extract_task_is_unaffected_by_later_appends_and_trims() {
         assert_eq!((reached, deserialize_entries(last, &extract).unwrap()), (next, entries[range].to_vec()));
     }
 }
+
+#[test]
+fn segment_that_exceeds_a_lowered_size_is_closed_and_reported_with_its_real_size() {
+    let small = small_settings();
+    let large = LogSettings { segment_bytes: 8 * small.segment_bytes, ..small };
+    let mut harness = Harness::open(MemoryDisk::new(), large.clone()).unwrap();
+    (0..10).for_each(|_| _ = harness.put(1, vec![1; 900]));
+    harness.sync_marker();
+    let mut harness = Harness::open(harness.disk.durable_copy(), small.clone()).unwrap();
+    harness.put(1, "next");
+    assert_eq!(Vec::from_iter(harness.log.closed_segments()), [(11, large.segment_bytes)]);
+    assert_eq!(harness.log.file_bytes(), large.segment_bytes + small.segment_bytes);
+}

@@ -159,6 +159,11 @@ impl SegmentExtents {
         })
     }
 
+    /// Returns the size of each extent's file, in bytes.
+    pub(crate) fn file_sizes(&self) -> impl Iterator<Item = u64> {
+        self.extents.iter().map(|extent| extent.handle.bytes())
+    }
+
     /// Adds a block that has visible entries.
     pub(crate) fn push(&mut self, block: BlockLocation) {
         let BlockLocation { handle, segment, alignment, position, first, last } = block;

@@ -443,6 +443,18 @@ impl Log {
         self.extents.sizes()
     }
 
+    /// Returns each segment but the newest, in ascending order: the index that follows its last entry, and the size of
+    /// its file in bytes. The sizes differ after a repair, a restore or a change of the settings.
+    pub fn closed_segments(&self) -> impl Iterator<Item = (Index, u64)> {
+        self.extents.first_indexes().skip(1).zip(self.extents.file_sizes())
+    }
+
+    /// Returns the total size of the segment files that hold entries, in bytes.
+    #[must_use]
+    pub fn file_bytes(&self) -> u64 {
+        self.extents.file_sizes().sum()
+    }
+
     /// Starts a new segment with the next entry, so that the active one can be deleted later. The roll is postponed
     /// while a spare segment is missing, so it neither delays a write nor uses the reserve for a full disk.
     pub fn roll_segment(&mut self) {

@@ -109,6 +109,8 @@ impl Log {
             None => BlockKind::First,
             Some(active) if active.header.bytes - active.position < bytes as u64 => BlockKind::Roll,
             Some(_) if self.roll_requested && may_roll => BlockKind::Roll,
+            // The segment was created with a larger size, and would delay retention.
+            Some(active) if active.position >= self.settings.segment_bytes && may_roll => BlockKind::Roll,
             Some(_) => return Some(BlockKind::Follows),
         };
         let SpareSegment { handle, header } = self.spares.take()?;
