@@ -92,7 +92,7 @@ const CHECKPOINT_BYTES_MIN: u64 = 64 << 10;
 const SCRUB_MINUTES_MAX: u64 = 525_600;
 
 /// Returns the size of a segment for a configuration that sets none: a whole number of MiB.
-fn default_segment_bytes(keep_bytes: Option<u64>) -> u64 {
+pub(crate) fn default_segment_bytes(keep_bytes: Option<u64>) -> u64 {
     let of_window = keep_bytes.unwrap_or(u64::MAX) / SEGMENTS_PER_WINDOW_MIN;
     (of_window >> 20 << 20).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES)
 }

@@ -200,12 +200,19 @@ impl ClusterDir {
                 let cluster = directories[0].1.cluster;
                 let (entries, start) =
                     import.build_log(ClusterId(cluster), initial_config, now().as_secs() * 1000)?;
+                let log_bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
                 let (before, last, entries) =
                     (EntryId::start(&cluster), start.index(), Box::new(entries.into_iter().map(Ok)));
                 write_data_dirs(
                     initial_config,
                     directories,
-                    RestoreSource { checkpoint: start, prev_entry: before, last_index: last, entries },
+                    RestoreSource {
+                        checkpoint: start,
+                        prev_entry: before,
+                        last_index: last,
+                        log_bytes,
+                        entries,
+                    },
                     None,
                     Ok,
                     on_progress,
@@ -235,6 +242,7 @@ impl RestoreTarget {
         identity: &BrokerIdentity,
         initial_config: &InitialClusterConfig,
         before: EntryId,
+        log_bytes: u64,
     ) -> Result<Self, RestoreError> {
         let disk: Arc<dyn Disk> =
             Arc::new(data_dir::prepare(dir, ClusterId(identity.cluster), initial_config)?);
@@ -242,7 +250,14 @@ impl RestoreTarget {
         let incarnation = random()?;
         let identity = BrokerIdentity { incarnation: Some(incarnation), ..identity.clone() };
         Vote { term: before.term, voted_for: 0 }.create(&*disk, incarnation)?;
-        let settings = LogSettings { alignment: disk.sector_bytes(), spares: 1, ..LogSettings::default() };
+        // A small log gets small segments, because its brokers may have small disks.
+        let segment_bytes = crate::config::default_segment_bytes(Some(log_bytes));
+        let settings = LogSettings {
+            segment_bytes,
+            alignment: disk.sector_bytes(),
+            spares: 1,
+            ..LogSettings::default()
+        };
         let opened = open_trimmed(before, Arc::clone(&disk), &identity, settings, |_, _| {})?;
         Ok(Self { disk, identity, log: opened.log })
     }
@@ -267,8 +282,13 @@ fn write_data_dirs(
     into_new_cluster: impl FnOnce(CoreStartupState) -> Result<CoreStartupState, InitialConfigError>,
     mut on_progress: impl FnMut(u64, u64),
 ) -> Result<RestoreSummary, RestoreError> {
-    let RestoreSource { checkpoint: mut start, prev_entry: mut before, last_index: last, mut entries } =
-        restore_source;
+    let RestoreSource {
+        checkpoint: mut start,
+        prev_entry: mut before,
+        last_index: last,
+        log_bytes,
+        mut entries,
+    } = restore_source;
     if before.index == 0 {
         // The new log starts after the first entry: see `core/applied_state/restore.rs`.
         let first = entries.next().transpose()?.filter(|first| first.data.is_empty());
@@ -280,7 +300,7 @@ fn write_data_dirs(
     let initial_config = start.state().initial_config_for(initial_config.members().to_vec())?;
     let copies = directories
         .iter()
-        .map(|(dir, identity)| RestoreTarget::create(dir, identity, &initial_config, before));
+        .map(|(dir, identity)| RestoreTarget::create(dir, identity, &initial_config, before, log_bytes));
     let mut copies = copies.collect::<Result<Vec<_>, _>>()?;
     let brokers = copies.len();
 

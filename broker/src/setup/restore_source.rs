@@ -37,6 +37,8 @@ pub struct RestoreSource<'a> {
     pub(super) prev_entry: EntryId,
     /// The index of the last entry in the log.
     pub(super) last_index: u64,
+    /// The approximate size of the log, in bytes.
+    pub(super) log_bytes: u64,
     pub(super) entries: Box<dyn Iterator<Item = Result<Entry, RestoreSourceError>> + 'a>,
 }
 
@@ -240,6 +242,7 @@ impl BackupFile {
             checkpoint: start,
             prev_entry: before,
             last_index: self.metadata.last_index,
+            log_bytes: self.file.metadata().map_or(u64::MAX, |file| file.len()),
             entries: Box::new(entries),
         })
     }
@@ -352,10 +355,12 @@ impl SurvivingDataDir {
             Err(damage) => Some(Err(self.corrupt(damage))),
         });
         let last = self.inspection.last().index;
+        let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         Ok(RestoreSource {
             checkpoint: self.checkpoint.clone(),
             prev_entry: before,
             last_index: last,
+            log_bytes: files.filter_map(|file| Some(file.metadata().ok()?.len())).sum(),
             entries: Box::new(entries),
         })
     }
