@@ -15,6 +15,7 @@ use sequor_protocol::{BrokerId, ClusterId, Incarnation, Timeline};
 use sequor_transport::{
     crypto,
     quic::{self, QuicSettings},
+    small_buffer_socket::with_small_buffer,
 };
 use sequor_wal::{
     BrokerIdentity, CorruptionDetails, Disk, Index, OpenError, RecoveredLog, RecoveredVote, RepairPlan,
@@ -246,13 +247,10 @@ pub(super) fn network(
     let mut server = ServerConfig::with_crypto(credentials.tls.server());
     server.max_incoming(INCOMING_MAX).incoming_buffer_size_total(INCOMING_BYTES_MAX);
     let socket = Arc::new(CountedSocket::new(socket));
+    let buffered = with_small_buffer(&endpoint_config, Arc::clone(&socket) as Arc<dyn AsyncUdpSocket>);
     let runtime = Arc::new(TokioRuntime);
-    let endpoint = Endpoint::new_with_abstract_socket(
-        endpoint_config,
-        Some(server.clone()),
-        Arc::clone(&socket) as Arc<dyn AsyncUdpSocket>,
-        runtime,
-    );
+    let endpoint =
+        Endpoint::new_with_abstract_socket(endpoint_config, Some(server.clone()), buffered, runtime);
     let endpoint = endpoint.map_err(bound)?;
     let local_address = endpoint.local_addr().map_err(bound)?;
     let clients_max = usize::try_from(config.connections_max).expect("the configuration bounds it");

@@ -11,7 +11,7 @@ use std::{
     future::pending,
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 
 use quinn::{ClientConfig, Connection, Endpoint};
@@ -31,8 +31,8 @@ pub(crate) struct UdpEndpoints {
 struct EndpointSet {
     v4: Option<CurrentEndpoint>,
     v6: Option<CurrentEndpoint>,
-    /// The endpoints that get no new connections, but may still have some.
-    retired: Vec<Endpoint>,
+    /// The endpoints that get no new connections, but may still have some. A task owns each until it is idle.
+    retired: Vec<Weak<Endpoint>>,
 }
 
 /// The endpoint for new connections of one address family.
@@ -74,7 +74,8 @@ impl UdpEndpoints {
     pub(crate) fn opened(&self) -> Vec<Endpoint> {
         let state = self.state();
         let current = state.v4.iter().chain(&state.v6).map(|current| &current.endpoint);
-        current.chain(&state.retired).cloned().collect()
+        let retired = state.retired.iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone);
+        current.cloned().chain(retired).collect()
     }
 
     /// Adds an endpoint that gets no new connections to those that [`Self::opened`] returns.
@@ -109,8 +110,12 @@ impl EndpointSet {
     }
 
     fn retire(&mut self, endpoint: Endpoint) {
-        self.retired.push(endpoint);
-        self.retired.retain(|endpoint| endpoint.open_connections() > 0);
+        self.retired.retain(|endpoint| endpoint.strong_count() > 0);
+        if endpoint.open_connections() > 0 {
+            let endpoint = Arc::new(endpoint);
+            self.retired.push(Arc::downgrade(&endpoint));
+            tokio::spawn(async move { endpoint.wait_idle().await });
+        }
     }
 }
 

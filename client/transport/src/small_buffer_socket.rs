@@ -26,10 +26,14 @@ const DATAGRAM_BYTES_MAX: u64 = 64 << 10;
 ///
 /// Returns an I/O error if the socket cannot be configured, or registered with the runtime.
 pub fn open_endpoint(config: EndpointConfig, socket: UdpSocket) -> io::Result<Endpoint> {
-    let inner = TokioRuntime.wrap_udp_socket(socket)?;
-    let segments = DATAGRAM_BYTES_MAX.div_ceil(config.get_max_udp_payload_size()) as usize;
-    let socket = Arc::new(SmallBufferSocket { inner, segments });
+    let socket = with_small_buffer(&config, TokioRuntime.wrap_udp_socket(socket)?);
     Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(TokioRuntime))
+}
+
+/// Wraps the socket of an endpoint with this configuration.
+pub fn with_small_buffer(config: &EndpointConfig, inner: Arc<dyn AsyncUdpSocket>) -> Arc<dyn AsyncUdpSocket> {
+    let segments = DATAGRAM_BYTES_MAX.div_ceil(config.get_max_udp_payload_size()) as usize;
+    Arc::new(SmallBufferSocket { inner, segments })
 }
 
 #[derive(Debug)]
