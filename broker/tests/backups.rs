@@ -51,7 +51,7 @@ async fn first_index(client: &Client) -> u64 {
 }
 
 /// Reads a backup to its end, and verifies its checkpoint and the chained checksums of its log.
-async fn finish(backup: &mut BackupStream) -> Result<(), BackupError> {
+pub(crate) async fn finish(backup: &mut BackupStream) -> Result<(), BackupError> {
     let mut file = Vec::new();
     while let Some(bytes) = backup.next().await? {
         file.extend_from_slice(&bytes);

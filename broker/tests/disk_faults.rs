@@ -1,13 +1,14 @@
 //! Full and hanging disks, with three brokers whose disk writes and messages are driven manually by the test.
 
 use raft::eraftpb::{Message, MessageType};
-use sequor_broker::core::{BrokerCore, RequestOrigin, StreamId, time::MonotonicTime};
+use sequor_broker::core::{BrokerCore, HaltReason, RequestOrigin, StreamId, time::MonotonicTime};
 use sequor_client::{
     core::Transaction,
     protocol::{
         BrokerId, Epoch, Instance, KeepAliveRequest, KeepAliveResponse, ListProducersRequest, Offset, Op,
         OpenProducerRequest, OpenSessionRequest, ProducerId, Rejection, Request, RequestId, RequestMetadata,
         ResolveRequest, Response, RetainRequest, Revision, SegmentResourceKind, Sequence, SessionPurpose,
+        TopicRetention,
     },
 };
 use sequor_state::cluster::initial_state::{ClusterWideSettings, InitialClusterConfig, Member};
@@ -15,7 +16,8 @@ use sequor_wal::{WriteTask, disk::memory::MemoryDisk};
 
 use crate::{
     manual_cluster::*,
-    retention::{trim, write_checkpoint},
+    retention::{fill_segments, trim, write_checkpoint},
+    topic_storage::{append_to, create},
 };
 
 /// Size of a large value, in bytes. The tests use such values to fill a disk quickly.
@@ -358,6 +360,55 @@ fn trim_frees_space_while_writes_are_rejected() {
     assert!(!cluster.core(1).is_checkpoint_due(0, 1_000_000), "a checkpoint would free nothing");
     trim(&mut cluster, next);
     assert_segments_are_deleted(&mut cluster, 4);
+}
+
+#[test]
+fn leader_with_space_leaves_room_for_a_trim_on_the_followers_that_it_needs() {
+    for is_third_down in [false, true] {
+        let mut cluster = ManualCluster::with_leader();
+        let producer = cluster.open("a");
+        cluster.disks[1].set_full(true);
+        cluster.disks[2].set_full(!is_third_down);
+        cluster.partitioned = is_third_down.then_some(3);
+        cluster.advance_ticks(50);
+        let large = "x".repeat(LARGE_BYTES);
+        let is_rejected =
+            |response| matches!(response, Response::Rejected(Rejection::ResourceExhausted { .. }));
+        let next = (0..20).find(|next| is_rejected(cluster.call(append(producer, *next, &large)))).unwrap();
+        assert!(matches!(trim(&mut cluster, next), Response::Trim(_)));
+
+        cluster.disks[1].set_full(false);
+        cluster.advance_ticks(150);
+        assert_eq!(offset_of(&cluster.call(append(producer, next, "room"))), (Offset(next), false));
+    }
+}
+
+#[test]
+fn follower_that_cannot_store_a_trim_fetches_a_snapshot_once_that_fits() {
+    let mut cluster = ManualCluster::with_leader();
+    let producer = cluster.open("a");
+    let mut next = fill_segments(&mut cluster, producer, 0);
+    cluster.disks[2].set_full(true);
+    next = fill_segments(&mut cluster, producer, next);
+    for (kept, fits) in [(32, false), (15, true)] {
+        trim(&mut cluster, next - kept);
+        (0..2).for_each(|_| write_checkpoint(&mut cluster, 1));
+        cluster.advance_ticks(50);
+        assert!(cluster.cores[0].log().first_index() < cluster.cores[2].log().durable(), "the logs overlap");
+        assert_eq!(matches!(cluster.core(3).halted(), Some(HaltReason::NeedsSnapshot { .. })), fits);
+    }
+}
+
+#[test]
+fn expired_topic_frees_a_full_disk_without_another_trim() {
+    let mut cluster = ManualCluster::with_leader();
+    cluster.call(create("t", TopicRetention::Own { age_ms: Some(5_000), bytes: None }));
+    let producer = cluster.open("a");
+    cluster.disks.iter().for_each(|disk| disk.set_full(true));
+    let request = |sequence| append_to("t", producer, sequence, LARGE_BYTES);
+    let next = (0..).find(|next| matches!(cluster.call(request(*next)), Response::Rejected(_))).unwrap();
+    trim(&mut cluster, next);
+    assert_segments_are_deleted(&mut cluster, 15);
 }
 
 /// Runs for `seconds` and writes every checkpoint that is due. Asserts that all brokers have then deleted segments.

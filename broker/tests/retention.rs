@@ -62,7 +62,7 @@ pub(crate) fn write_checkpoint(cluster: &mut ManualCluster, id: u64) {
     if let Some(removal) = cluster.core(id).poll_segment_deletion() {
         let segments = removal.run().unwrap();
         assert!(segments > 0);
-        cluster.core(id).handle_segments_removed(segments);
+        cluster.core(id).handle_segments_removed();
     }
 }
 

@@ -5,7 +5,7 @@ use sequor_client::{
     Record, Transaction,
     protocol::{
         Acks, AppendRequest, ChangeTopicRequest, Epoch, LimitedResourceKind, LogPin, LogPinHolder, Offset,
-        ProducerId, RecordFilter, Rejection, Request, Response, Sequence, TopicChange, TopicRetention,
+        Op, ProducerId, RecordFilter, Rejection, Request, Response, Sequence, TopicChange, TopicRetention,
         batch::BatchBuilder,
     },
 };
@@ -93,6 +93,7 @@ fn kept_records_are_relocated_with_both_offsets_and_the_old_segments_are_deleted
 fn topic_that_fills_most_of_the_trimmed_segments_is_not_relocated() {
     let mut cluster = ManualCluster::with_leader();
     cluster.call(create("big", TopicRetention::FOREVER));
+    cluster.commit([Op::put("small", "v".repeat(100))]);
     let producer = cluster.open("p");
     (0..20).for_each(|sequence| _ = cluster.call(append_to("big", producer, sequence, 900_000)));
     trim(&mut cluster, 20);
@@ -100,7 +101,11 @@ fn topic_that_fills_most_of_the_trimmed_segments_is_not_relocated() {
     free_space(&mut cluster);
     assert!(cluster.core(1).log().counters().block_bytes < written + 900_000, "no record is copied");
     let pins = cluster.core(1).retention_status().pins;
-    assert!(pins.contains(&LogPin { holder: LogPinHolder::Topics, bytes: 16 << 20 }), "{pins:?}");
+    assert_eq!(
+        pins[1..],
+        [LogPin { holder: LogPinHolder::Topics, bytes: 16 << 20 }],
+        "the key is not the cause"
+    );
     assert_eq!(read_topic(&mut cluster, "big").len(), 20);
 }
 

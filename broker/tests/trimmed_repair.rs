@@ -1,4 +1,4 @@
-//! Repairs in a cluster whose brokers keep different ranges of the log.
+//! Repairs and restarts in a cluster whose brokers keep different ranges of the log.
 
 use std::{fs, time::Duration};
 
@@ -11,6 +11,7 @@ use sequor_wal::{BrokerIdentity, LogEnd, disk::mmap::MmapDisk, snapshot_install}
 use tokio::time::sleep;
 
 use crate::{
+    backups::finish,
     corruption_repair::{
         assert_records, corrupt_record, data_dir, files, segment, start, wait_until_repaired, write,
     },
@@ -85,5 +86,26 @@ fn single_broker_drops_a_corrupt_entry_that_it_no_longer_needs() {
         wait_until_repaired(&cluster, BrokerId(1)).await;
         cluster.ready().await.unwrap();
         assert_records(&cluster, 7, 11).await;
+    });
+}
+
+#[test]
+fn restarted_broker_keeps_what_a_running_backup_holds() {
+    run_with_timeout(async {
+        let cluster = Cluster::start(1).await.unwrap();
+        write_with_two(&cluster, 0, 40).await;
+        let client = Client::connect(&cluster.client_config()).await.unwrap();
+        let mut backup = client.backup().await.unwrap();
+        trim(&cluster, 40).await;
+        let is_reclaiming = async || {
+            client.status(BrokerId(1), Duration::from_secs(30)).await.unwrap().health.retention.is_reclaiming
+        };
+        while is_reclaiming().await {
+            sleep(POLL_INTERVAL).await;
+        }
+        cluster.kill(BrokerId(1)).await.unwrap();
+        cluster.restart(BrokerId(1)).await.unwrap();
+        cluster.ready().await.unwrap();
+        finish(&mut backup).await.unwrap();
     });
 }

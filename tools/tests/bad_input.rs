@@ -363,7 +363,7 @@ fn full_disk_rejects_writes_until_space_is_freed_and_loses_nothing() {
         ("first.log", "the log cannot grow: as the leader, this broker rejects writes; its disk is full"),
         (
             "append.log",
-            "the leader cannot accept writes, because its log cannot grow by 8388608 bytes: its disk is full",
+            "writes are rejected, because the log of a broker cannot grow by 8388608 bytes: its disk is full",
         ),
         ("second.log", "the log can grow again"),
     ] {

@@ -44,13 +44,24 @@ fn in_mount_namespace(program: &str) -> Command {
 
 #[test]
 fn trim_frees_a_disk_without_a_free_byte_although_a_topic_keeps_its_oldest_segments() {
+    trim_frees_a_full_disk(0);
+}
+
+#[test]
+fn trim_frees_a_disk_without_a_free_byte_although_the_checkpoints_have_grown() {
+    trim_frees_a_full_disk(10);
+}
+
+fn trim_frees_a_full_disk(key_transactions: u32) {
     let mounted = in_mount_namespace("mount").args(["-t", "tmpfs", "none", "/mnt"]).output();
     if !mounted.is_ok_and(|output| output.status.success()) {
         assert!(std::env::var_os("SEQUOR_TEST_ALL").is_none(), "mounting a small disk is not permitted");
         return eprintln!("skipped: mounting a small disk is not permitted here");
     }
+    let mut shell = in_mount_namespace("sh");
+    shell.env("KEY_TRANSACTIONS", key_transactions.to_string());
     run_script(
-        in_mount_namespace("sh"),
+        shell,
         r#"
         mv made/broker-1 kept; mkdir made/broker-1
         mount -t tmpfs -o size=90m none made/broker-1; cp -r kept/. made/broker-1
@@ -58,7 +69,8 @@ fn trim_frees_a_disk_without_a_free_byte_although_a_topic_keeps_its_oldest_segme
         # The topic is larger than the preallocated segments, so one relocation cannot copy it.
         sequor topic create audit --retention forever
         lines 15M > audit; sequor append --topic audit audit
-        for _ in $(seq 10); do put_keys; done
+        sequor consumer run abandoned --until-end --key none -- cat
+        for _ in $(seq $KEY_TRANSACTIONS); do put_keys; done
         lines 60M > filler
         "$SEQUOR" --context made/context.toml append filler 2> /dev/null & writer=$!
         await check_reports 'its disk is full'
@@ -66,6 +78,7 @@ fn trim_frees_a_disk_without_a_free_byte_although_a_topic_keeps_its_oldest_segme
         cat /dev/zero > made/broker-1/other-program || true
         check_reports 'MiB of log for records: `sequor trim`'
 
+        sequor consumer delete abandoned --yes
         sequor trim --before 1000000
         echo more | sequor append
         sequor tail --topic audit --from 0 | cmp - audit

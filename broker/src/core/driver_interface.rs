@@ -280,6 +280,12 @@ impl BrokerCore {
         self.replica.exhausted_resource()
     }
 
+    /// Returns the resource that this broker lacks, or a follower without which it cannot commit as the leader.
+    #[must_use]
+    pub fn limiting_resource(&self) -> Option<SegmentResourceKind> {
+        self.replica.limiting_resource()
+    }
+
     /// Returns the shortest recent fsync latency in microseconds, if the disk is slow enough to extend the election
     /// timeout.
     #[must_use]

@@ -134,7 +134,7 @@ pub enum ServeError {
     },
     /// The broker is too far behind to catch up from the leader's log, and needs a snapshot.
     #[error(
-        "this broker needs a snapshot: its log ends before the first entry of the leader, broker {leader}"
+        "this broker needs a snapshot: it cannot catch up from the trimmed log of the leader, broker {leader}"
     )]
     NeedsSnapshot {
         /// The leader.

@@ -83,6 +83,8 @@ pub struct StateMachine {
     /// Raft index of the last trim or value rewrite, which made old segments deletable. 0 if that entry is in the
     /// checkpoint that this broker started from.
     pub(crate) last_reclaim_index: Index,
+    /// Raft index of the last entry in which retention removed records of a topic. It is not in a checkpoint either.
+    pub(crate) last_expiry_index: Index,
     /// Until this log time, a client may be waiting for the disk space of a trim.
     pub(crate) urgent_reclaim_until_ms: u64,
     /// Raft index of the entry that is being applied, or was applied last.
@@ -135,6 +137,7 @@ impl StateMachine {
             groups: ConsumerGroupTable::default(),
             idempotency_keys: IdempotencyKeys::default(),
             last_reclaim_index: 0,
+            last_expiry_index: 0,
             urgent_reclaim_until_ms: 0,
             index: 0,
         }
@@ -290,6 +293,12 @@ impl StateMachine {
     #[must_use]
     pub fn last_reclaim_index(&self) -> Index {
         self.last_reclaim_index
+    }
+
+    /// Returns the Raft index of the last entry in which retention removed records of a topic.
+    #[must_use]
+    pub fn last_expiry_index(&self) -> Index {
+        self.last_expiry_index
     }
 
     /// Returns whether a recent trim asked for its disk space to be reclaimed immediately.

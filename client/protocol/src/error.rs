@@ -230,10 +230,10 @@ pub enum Rejection {
         /// The maximum TTL in milliseconds.
         max: u64,
     },
-    /// The leader lacks a resource to allocate another log segment. Nothing was written. The leader accepts writes
-    /// again as soon as the resource is available.
+    /// The leader, or a follower that it needs for a quorum, lacks a resource to allocate another log segment. Nothing
+    /// was written. The leader accepts writes again as soon as the resource is available.
     #[error(
-        "the leader cannot accept writes, because its log cannot grow by {segment_bytes} bytes: {}",
+        "writes are rejected, because the log of a broker cannot grow by {segment_bytes} bytes: {}",
         .resource.exhaustion_message()
     )]
     ResourceExhausted {

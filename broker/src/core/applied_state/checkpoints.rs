@@ -140,21 +140,23 @@ impl BrokerCore {
         self.plan_retention();
     }
 
-    /// Returns a task that deletes the segments that nothing pins, if there are any. Any thread can run it. Pass its
-    /// result to [`BrokerCore::handle_segments_removed`].
+    /// Returns a task that deletes the segments that nothing pins, if there are any. Any thread can run it. Then call
+    /// [`BrokerCore::handle_segments_removed`].
     pub fn poll_segment_deletion(&mut self) -> Option<DeleteSegmentsTask> {
         let first_kept = self.pins.deletable_before(self.log()).filter(|_| self.halt.is_none())?;
         let checkpoint = self.pins.oldest()?.clone();
+        let bytes_before = self.log().file_bytes();
         let deletion = self.replica.log_mut().drop_segments_before(first_kept)?;
         self.is_deleting_segments = true;
+        self.counters.removed_bytes += bytes_before - self.log().file_bytes();
         self.state.on_log_trimmed(self.replica.log().first_index(), checkpoint);
         Some(deletion)
     }
 
-    /// Records that `segments` segment files were deleted from the start of the log.
-    pub fn handle_segments_removed(&mut self, segments: u64) {
+    /// Records that segment files were deleted from the start of the log.
+    pub fn handle_segments_removed(&mut self) {
         self.is_deleting_segments = false;
-        self.counters.removed_bytes += segments * self.log().settings().segment_bytes;
+        self.replica.retry_preallocation();
     }
 
     /// Stops relying on the existing checkpoints after one was found corrupt. No segment is deleted until there are

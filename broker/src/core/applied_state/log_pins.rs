@@ -36,6 +36,8 @@ use crate::core::RetentionPolicy;
 
 /// Number of checkpoints that are kept usable for startup.
 pub const CHECKPOINTS_KEPT: usize = 2;
+/// While the disk has space, expired records of topics cause at most one checkpoint in this many milliseconds.
+const EXPIRY_DELAY_MS: u64 = 60_000;
 
 /// The pins on one broker's log.
 #[derive(Debug)]
@@ -104,22 +106,16 @@ impl LogPins {
     /// Returns who keeps how many bytes of segments.
     pub(super) fn report(&self, applied: AppliedView<'_>) -> Vec<LogPin> {
         let log = applied.log();
-        let bytes = |segments: u64| segments * log.settings().segment_bytes;
-        let trimmed = segments_before(log, applied.state.reader_pins().records);
-        let readable = log.segment_first_indexes().count() as u64 - trimmed;
-        let pin = |holder, index, end: u64| LogPin {
-            holder,
-            bytes: bytes(end.saturating_sub(segments_before(log, index))),
-        };
-        let mut pins = vec![LogPin { holder: LogPinHolder::Records, bytes: bytes(readable) }];
+        let trimmed = bytes_before(log, applied.state.reader_pins().records);
+        let pin =
+            |holder, index, end: u64| LogPin { holder, bytes: end.saturating_sub(bytes_before(log, index)) };
+        let mut pins = vec![LogPin { holder: LogPinHolder::Records, bytes: log.file_bytes() - trimmed }];
         let mut needed_by_state = trimmed;
         if let Some(newest) = self.newest() {
-            for (holder, index) in newest.by_holder() {
-                if index < newest.readers.records {
-                    needed_by_state = needed_by_state.min(segments_before(log, index));
-                    pins.push(pin(holder, index, trimmed));
-                }
+            if newest.first_needed_index() < newest.readers.records {
+                needed_by_state = needed_by_state.min(bytes_before(log, newest.first_needed_index()));
             }
+            pins.extend(newest.major_holders().map(|(holder, index)| pin(holder, index, trimmed)));
         }
         pins.push(pin(LogPinHolder::Checkpoints, self.checkpoints_pin(), needed_by_state));
         pins.extend(self.holds.pins(log, self.checkpoints_pin()).map(|(transfer, index)| match transfer {
@@ -134,16 +130,25 @@ impl LogPins {
     pub(super) fn wants_checkpoint(&self, applied: AppliedView<'_>) -> bool {
         let log = applied.log();
         let Some(newest) = self.newest().filter(|_| self.has_usable_checkpoint(log)) else { return true };
-        let has_moved = |from, to| segments_before(log, from) < segments_before(log, to);
+        let has_moved = |from, to| bytes_before(log, from) < bytes_before(log, to);
         let readers = applied.state.reader_pins();
         let reclaimable = self.reclaimable_before(readers, applied);
-        // Only a checkpoint shows that old values were replaced, or that the records of a topic have expired.
-        let is_outdated = newest.applied_index < applied.machine().last_reclaim_index()
-            || self.checkpoint_time_ms + HOUR_MS <= applied.machine().log_time_ms();
         has_moved(self.checkpoints_pin(), newest.first_needed_index())
             || has_moved(newest.readers.first_index(), readers.first_index())
             || has_moved(self.reclaimable_before(newest.readers, applied), reclaimable)
-            || is_outdated && has_moved(newest.first_needed_index(), reclaimable)
+            || self.is_outdated(newest, applied) && has_moved(newest.first_needed_index(), reclaimable)
+    }
+
+    /// Returns whether the state may need less than the checkpoint `newest`. Only another checkpoint shows that old
+    /// values were replaced, or which segments the expired records of a topic were in.
+    fn is_outdated(&self, newest: &StatePins, applied: AppliedView<'_>) -> bool {
+        let state = applied.machine();
+        let age_ms = state.log_time_ms().saturating_sub(self.checkpoint_time_ms);
+        let is_full = applied.replica.limiting_resource().is_some();
+        newest.applied_index < state.last_reclaim_index()
+            || newest.applied_index < state.last_expiry_index() && (is_full || age_ms >= EXPIRY_DELAY_MS)
+            || newest.oldest_revision < state.kv().oldest() && is_full
+            || age_ms >= HOUR_MS
     }
 
     /// Returns the index before which the leader should relocate all live data, if that is worthwhile.
@@ -153,17 +158,16 @@ impl LogPins {
     pub(super) fn relocation_target(&self, applied: AppliedView<'_>) -> Option<Index> {
         let log = applied.log();
         let newest = self.newest()?;
-        let cost_percent = if applied.replica.exhausted_resource().is_some() { 125 } else { 200 };
+        let cost_percent = if applied.replica.limiting_resource().is_some() { 125 } else { 200 };
         let first_needed = newest.first_needed_index();
         let end = self.reclaimable_before(newest.readers, applied);
         let mut live = newest.live_bytes.iter().peekable();
         let mut gain = 0;
         let mut best_gain = 0;
         let mut best = None;
-        for boundary in
-            log.segment_first_indexes().skip(1).take_while(|it| *it <= end).filter(|it| *it > first_needed)
-        {
-            gain += i128::from(log.settings().segment_bytes);
+        let segments = log.closed_segments().take_while(|(boundary, _)| *boundary <= end);
+        for (boundary, file_bytes) in segments.filter(|(boundary, _)| *boundary > first_needed) {
+            gain += i128::from(file_bytes);
             while let Some((_, bytes)) = live.next_if(|(index, _)| **index < boundary) {
                 gain -= i128::from(*bytes) * cost_percent / 100;
             }
@@ -175,7 +179,7 @@ impl LogPins {
         // The segments of the followers start at other entries, so they may gain from the rest of the last one.
         best.map(
             |boundary| {
-                if segments_before(log, boundary) == segments_before(log, end) { end } else { boundary }
+                if bytes_before(log, boundary) == bytes_before(log, end) { end } else { boundary }
             },
         )
     }
@@ -201,7 +205,7 @@ impl LogPins {
         let first_index = applied.log().first_index();
         let relocates_history = || {
             applied.machine().first() > Offset(0) && applied.state.record_times().last_index() >= first_index
-                || applied.replica.exhausted_resource().is_some()
+                || applied.replica.limiting_resource().is_some()
                 || self.policy.bytes.and_then(|bytes| first_index_within_size(applied, bytes))
                     > Some(first_index)
         };
@@ -213,7 +217,7 @@ impl LogPins {
     }
 }
 
-/// Returns how many segments could be deleted if no entry before `index` were needed.
-fn segments_before(log: &Log, index: Index) -> u64 {
-    log.segment_first_indexes().skip(1).take_while(|first| *first <= index).count() as u64
+/// Returns the size of the segments that could be deleted if no entry before `index` were needed.
+fn bytes_before(log: &Log, index: Index) -> u64 {
+    log.closed_segments().take_while(|(boundary, _)| *boundary <= index).map(|(_, bytes)| bytes).sum()
 }

@@ -43,6 +43,7 @@ const NO_OP_BACKOFF_MS_MIN: u64 = 100;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PlanInputs {
     reclaim_index: Index,
+    urgent_expiry_index: Option<Index>,
     active_segment: Option<Index>,
     oldest_revision: Revision,
     log_time_s: u64,
@@ -96,11 +97,12 @@ impl RetentionScheduler {
         let state = applied.machine();
         let inputs = PlanInputs {
             reclaim_index: state.last_reclaim_index(),
+            urgent_expiry_index: applied.replica.limiting_resource().map(|_| state.last_expiry_index()),
             active_segment: applied.log().segment_first_indexes().next_back(),
             oldest_revision: state.kv().oldest(),
             log_time_s: state.log_time_ms() / 1000,
-            is_full: applied.replica.exhausted_resource().is_some(),
-            has_spare: applied.log().has_spare(),
+            is_full: applied.replica.limiting_resource().is_some(),
+            has_spare: applied.replica.has_spare_segment(),
             leader_term: applied.replica.is_leader().then(|| applied.replica.term()),
         };
         let before = self.inputs.replace(inputs);
@@ -133,7 +135,7 @@ impl RetentionScheduler {
     fn next_relocation_end(&self, pins: &LogPins, applied: AppliedView<'_>) -> Option<Index> {
         let newest = pins.newest().filter(|newest| newest.applied_index >= self.slice_index)?;
         let target = pins.relocation_target(applied)?;
-        if applied.replica.exhausted_resource().is_none() {
+        if applied.replica.limiting_resource().is_none() {
             return Some(target);
         }
         if self.wants_checkpoint {
@@ -172,7 +174,7 @@ impl RetentionScheduler {
         if let Some(trim) = self.due_trim(now, applied, head) {
             return Ok(vec![Operation::Trim(trim)]);
         }
-        if applied.replica.exhausted_resource() == Some(SegmentResourceKind::Checkpoint)
+        if applied.replica.limiting_resource() == Some(SegmentResourceKind::Checkpoint)
             && let Some(operations) = complete_compaction(head.kv())
         {
             return Ok(operations);
@@ -203,7 +205,7 @@ impl RetentionScheduler {
         let replica = applied.replica;
         // While clients cannot write, only these entries compact old key versions, and remove them from the state.
         let frees_versions = || {
-            replica.exhausted_resource().is_some()
+            replica.limiting_resource().is_some()
                 && replica.can_write_essentials()
                 && (head.kv().is_compaction_due(log_time_ms) && head.kv().oldest() < head.kv().revision()
                     || head.kv().has_unfreed_versions())
@@ -287,7 +289,7 @@ fn complete_compaction(kv: &KvView) -> Option<Vec<Operation>> {
 
 /// Returns whether clients wait for disk space, because the disk is full or because one has asked for a trim.
 pub(super) fn is_reclaim_urgent(applied: AppliedView<'_>) -> bool {
-    applied.replica.exhausted_resource().is_some() || applied.machine().is_reclaim_urgent()
+    applied.replica.limiting_resource().is_some() || applied.machine().is_reclaim_urgent()
 }
 
 /// Returns the first index of the fewest newest segments that hold `bytes` bytes, or `None` if the log is smaller.

@@ -14,6 +14,8 @@ use super::sparse_index::LogIndexes;
 const RELOCATION_OVERHEAD_BYTES: u64 = 16;
 /// The live bytes are grouped by this many leading bits of their distance from the first needed entry.
 const DISTANCE_BITS: u32 = 7;
+/// A holder is reported if it has at least this percentage of the live bytes.
+const MAJOR_HOLDER_PERCENT: u64 = 10;
 
 /// The pins that a broker can compute without a scan of the keys. A pin that needs nothing is at the next entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +39,26 @@ impl ReaderPins {
     }
 }
 
+/// What one holder needs from the entries before the first readable record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct HolderPin {
+    holder: LogPinHolder,
+    first_index: Index,
+    live_bytes: u64,
+}
+
+impl HolderPin {
+    /// Summarises the items that are stored before `end_index`. Each item is the index of an entry, and a size.
+    fn of(holder: LogPinHolder, items: impl Iterator<Item = (Index, u64)>, end_index: Index) -> Self {
+        let mut pin = Self { holder, first_index: end_index, live_bytes: 0 };
+        for (index, bytes) in items.filter(|(index, _)| *index < end_index) {
+            pin.first_index = pin.first_index.min(index);
+            pin.live_bytes += bytes;
+        }
+        pin
+    }
+}
+
 /// The earliest log entries that a state depends on.
 ///
 /// Invariant: [`StatePins::first_needed_index`] never decreases from a state to a later one.
@@ -47,9 +69,7 @@ pub struct StatePins {
     /// Watchers can read the changes after this revision from the log.
     pub(super) oldest_revision: Revision,
     pub(super) readers: ReaderPins,
-    values: Index,
-    old_values: Index,
-    topics: Index,
+    holders: [HolderPin; 3],
     /// A histogram of the *live bytes* before the first readable record: what a relocation would have to copy. A key is
     /// the first entry of a bucket. The first buckets are single entries, and later ones get wider.
     pub(super) live_bytes: BTreeMap<Index, u64>,
@@ -58,15 +78,22 @@ pub struct StatePins {
 impl StatePins {
     /// Computes the pins of the state after the entry `applied_index`. Scans every key and every topic.
     pub(super) fn of(state: &StateMachine, indexes: &LogIndexes, applied_index: Index) -> Self {
-        let next = applied_index + 1;
+        let readers = ReaderPins::of(state, indexes, applied_index);
         let (values, old_values) = state.kv().value_locations();
+        let values = values.map(|location| (location.index, u64::from(location.bytes)));
+        let history = old_values
+            .map(|location| (location.index, u64::from(location.bytes)))
+            .chain([(readers.changes, 0)])
+            .chain(indexes.changes.sizes(state.kv(), &indexes.revisions));
         let mut pins = Self {
             applied_index,
             oldest_revision: state.kv().oldest(),
-            readers: ReaderPins::of(state, indexes, applied_index),
-            values: values.map(|location| location.index).fold(next, Index::min),
-            old_values: old_values.map(|location| location.index).fold(next, Index::min),
-            topics: extent_sizes(state).map(|(index, _)| index).fold(next, Index::min),
+            readers,
+            holders: [
+                HolderPin::of(LogPinHolder::KeyHistory, history, readers.records),
+                HolderPin::of(LogPinHolder::Values, values, readers.records),
+                HolderPin::of(LogPinHolder::Topics, extent_sizes(state), readers.records),
+            ],
             live_bytes: BTreeMap::new(),
         };
         let trimmed = pins.first_needed_index()..pins.readers.records;
@@ -88,17 +115,18 @@ impl StatePins {
     /// Returns the first log index that must be retained for this state, or to restart from it.
     #[must_use]
     pub fn first_needed_index(&self) -> Index {
-        self.by_holder().into_iter().map(|(_, index)| index).fold(self.applied_index + 1, Index::min)
+        self.holders.iter().map(|pin| pin.first_index).fold(self.applied_index + 1, Index::min)
     }
 
-    /// Returns the first entry that each part of the state needs.
-    pub(super) fn by_holder(&self) -> [(LogPinHolder, Index); 4] {
-        [
-            (LogPinHolder::Records, self.readers.records),
-            (LogPinHolder::KeyHistory, self.readers.changes.min(self.old_values)),
-            (LogPinHolder::Values, self.values),
-            (LogPinHolder::Topics, self.topics),
-        ]
+    /// Returns who keeps trimmed entries, and the first entry of each. Omits a holder with a small share of the live
+    /// bytes, because releasing it would free nothing, and it is relocated together with the others.
+    pub(super) fn major_holders(&self) -> impl Iterator<Item = (LogPinHolder, Index)> {
+        let total_bytes: u64 = self.holders.iter().map(|pin| pin.live_bytes).sum();
+        let is_major = move |pin: &&HolderPin| {
+            pin.first_index < self.readers.records
+                && 100 * pin.live_bytes >= MAJOR_HOLDER_PERCENT * total_bytes
+        };
+        self.holders.iter().filter(is_major).map(|pin| (pin.holder, pin.first_index))
     }
 }
 

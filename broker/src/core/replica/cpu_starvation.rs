@@ -105,7 +105,7 @@ impl Replica {
             self.starvation.is_much_less_delayed(*peer)
                 && self.replication_lag(now, *peer).is_some()
                 && self.node.match_index(peer.0) >= self.commit_index()
-                && self.peers_with_space_at.contains_key(peer)
+                && self.peer_disks.has_space(*peer)
                 && !self.peers_stalled_at.contains_key(peer)
         });
         if let Some(successor) = successor {

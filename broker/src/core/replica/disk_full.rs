@@ -6,25 +6,26 @@
 //!
 //! The log preallocates zero-filled segments, so a broker detects the shortage while at least one segment is still
 //! unused. From then on, the leader rejects client writes. After an election timeout it transfers leadership to a
-//! broker that reports free space in its heartbeat responses, if there is one. The remaining space is reserved for
-//! essential writes:
+//! broker that reports free space, if there is one. A leader with space rejects writes too if every quorum includes a
+//! full follower (`peer_disks.rs`). The remaining space is reserved for essential writes:
 //!
 //! | reserve | used for |
 //! |---|---|
-//! | preallocated segments | logged keep-alives, extending and ending sessions, deletions of keys |
+//! | preallocated segments | logged keep-alives, extending and ending sessions, deletions of keys and groups |
 //! | these, and most of the last segment | trims, compactions and relocations |
 //! | a reserve file (`io/storage/checkpoints.rs`) | checkpoints |
 //! | preallocated segments of a follower | entries from a leader that has more space |
 //! | the rest of the last segment | the first entry of a new term |
 //!
 //! A leader with a full disk still serves reads, and renews tracked sessions. A follower that has used up its reserve
-//! buffers entries in memory, up to a limit, and meanwhile neither acknowledges entries nor votes.
+//! buffers entries in memory, up to a limit, and meanwhile neither acknowledges entries nor votes. It cannot store
+//! a trim either, so it fetches a snapshot once the leader's log fits on its disk (`snapshot_catch_up.rs`).
 //!
 //! Recovery from a full disk is automatic. The broker retries the preallocation about once a second. When the log has
 //! all its preallocated segments again, clients can write. No session expires during a grace period after that, because
 //! the leader may have rejected keep-alives.
 
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, MessageType};
 use sequor_protocol::{BrokerId, ChangeTopicRequest, Rejection, SegmentResourceKind, TopicChange};
 use sequor_state::{
     cluster::members::ClusterMembership,
@@ -36,6 +37,7 @@ use sequor_wal::{PreallocateResult, PreallocateTask};
 use super::{
     Replica,
     disk_stall::{EXPIRY_GRACE_US, is_heartbeat_response},
+    peer_disks::LogShortage,
 };
 use crate::core::time::MonotonicTime;
 
@@ -63,6 +65,11 @@ impl Replica {
             return None;
         }
         self.log_mut().poll_preallocate()
+    }
+
+    /// Ends the wait for the next attempt to preallocate a segment, because the disk has more space now.
+    pub(in crate::core) fn retry_preallocation(&mut self) {
+        self.next_preallocation_at = MonotonicTime(0);
     }
 
     /// Returns how many bytes of the log to keep in the page cache. A leader and a follower with readers have no
@@ -99,32 +106,39 @@ impl Replica {
         }
     }
 
-    /// Flags a heartbeat response if this broker's disk is full. The flag is stored in `reject_hint`, which Raft does
-    /// not use in that message.
-    pub(super) fn report_disk_full(&self, message: &mut Message) {
-        if is_heartbeat_response(message) {
-            message.reject_hint = self.exhausted_resource().is_some().into();
+    /// Adds this broker's shortage to a response to the leader.
+    pub(super) fn report_shortage(&self, message: &mut Message) {
+        if carries_shortage(message) {
+            message.reject_hint = self.own_shortage().map_or(0, LogShortage::encode);
         }
     }
 
-    /// Records whether a peer reports that its log cannot grow.
-    pub(super) fn record_peer_disk_full(&mut self, now: MonotonicTime, peer: BrokerId, is_full: bool) {
-        match is_full {
-            true => self.peers_with_space_at.remove(&peer),
-            false => self.peers_with_space_at.insert(peer, now),
-        };
+    /// Records the shortage in a follower's response, and removes it from the message.
+    pub(super) fn record_peer_shortage(&mut self, peer: BrokerId, message: &mut Message) {
+        if carries_shortage(message) {
+            self.peer_disks.record(peer, LogShortage::decode(std::mem::take(&mut message.reject_hint)));
+        }
     }
 
-    /// Transfers leadership to a broker with free space if this broker's disk has been full for an election timeout.
-    /// The wait gives the peers time to report whether the same entry has filled their disks too.
+    /// Determines whether a quorum has space. Transfers leadership to a broker with space if this broker's disk has
+    /// been full for an election timeout. The wait lets the peers report whether the same entry has filled their disks.
     pub(in crate::core) fn check_disk_space(&mut self, now: MonotonicTime, members: &ClusterMembership) {
-        let timeout = self.election_timeout_us();
-        if self.disk_full_since.is_some_and(|since| now.since(since) >= timeout) {
-            let is_recent = |at: &MonotonicTime| now.since(*at) < timeout;
-            let has_space = |id: &BrokerId| self.peers_with_space_at.get(id).is_some_and(is_recent);
-            let with_space: Vec<u64> = members.voters().filter(has_space).map(|id| id.0).collect();
+        if !self.is_leader() {
+            self.peer_disks.clear();
+        }
+        let is_reachable = |id| self.replication_lag(now, id).is_some();
+        let shortage = self.peer_disks.quorum_shortage(members.voters(), is_reachable);
+        if self.disk_full_since.is_some_and(|since| now.since(since) >= self.election_timeout_us()) {
+            // A follower with a match index has reported its space to this leader.
+            let peers = members.voters().filter(|id| *id != self.id && self.match_index(*id) > 0);
+            let with_space = peers.filter(|id| is_reachable(*id) && self.peer_disks.has_space(*id));
+            let with_space: Vec<u64> = with_space.map(|id| id.0).collect();
             self.node.transfer_leadership_to_any(&with_space);
         }
+        if self.quorum_shortage.is_some() && shortage.is_none() {
+            self.defer_session_expiry(now + EXPIRY_GRACE_US);
+        }
+        self.quorum_shortage = shortage;
     }
 
     /// Returns the resource whose exhaustion prevents the log from growing, if any.
@@ -132,10 +146,31 @@ impl Replica {
         self.log().exhausted_resource().map(to_protocol_resource).or(self.checkpoint_shortage)
     }
 
+    fn own_shortage(&self) -> Option<LogShortage> {
+        let resource = self.exhausted_resource()?;
+        Some(LogShortage { resource, preallocated_bytes: self.log().preallocated_bytes() })
+    }
+
+    /// Returns the resource that this broker lacks, or a follower without which it cannot commit as the leader.
+    pub(in crate::core) fn limiting_resource(&self) -> Option<SegmentResourceKind> {
+        self.exhausted_resource().or(self.quorum_shortage.map(|shortage| shortage.resource))
+    }
+
+    /// Returns whether this broker and a quorum have an unused segment.
+    pub(in crate::core) fn has_spare_segment(&self) -> bool {
+        let segment_bytes = self.log().settings().segment_bytes;
+        self.log().has_spare() && self.quorum_shortage.is_none_or(|it| it.preallocated_bytes >= segment_bytes)
+    }
+
+    /// Returns whether entries wait in memory, because the log is full and its reserve is used up.
+    pub(super) fn is_reserve_exhausted(&self) -> bool {
+        self.is_stalled() && self.log().exhausted_resource().is_some() && self.usable_reserve_bytes() == 0
+    }
+
     /// Returns the rejection for client writes while the log cannot create more segments.
     pub(in crate::core) fn disk_full_rejection(&self) -> Option<Rejection> {
         let segment_bytes = self.log().settings().segment_bytes;
-        self.exhausted_resource()
+        self.limiting_resource()
             .map(|exhausted| Rejection::ResourceExhausted { resource: exhausted, segment_bytes })
     }
 
@@ -153,8 +188,10 @@ impl Replica {
                 | EvaluationResult::Commit(..)
                 | EvaluationResult::Reject(Rejection::SequenceGap { .. })
         );
-        let is_essential = matches!(operation, Operation::KeepAlive(_) | Operation::Revoke(_))
-            || matches!(evaluation, EvaluationResult::Commit(effects, _) if effects.iter().all(only_deletes_keys));
+        let is_essential = matches!(
+            operation,
+            Operation::KeepAlive(_) | Operation::Revoke(_) | Operation::Retire(_)
+        ) || matches!(evaluation, EvaluationResult::Commit(effects, _) if effects.iter().all(is_deletion));
         let frees_space = matches!(
             operation,
             Operation::Trim(_)
@@ -170,14 +207,14 @@ impl Replica {
             return None;
         }
         let may_use_reserve =
-            is_essential && self.log().has_spare() || frees_space && self.usable_reserve_bytes() > 0;
+            is_essential && self.has_spare_segment() || frees_space && self.usable_reserve_bytes() > 0;
         let shortage = self.disk_full_rejection().filter(|_| !may_use_reserve);
         shortage.or_else(|| self.is_stalled().then_some(Rejection::Unavailable))
     }
 
     /// Returns whether the disk works and has space for the entries that free space.
     pub(in crate::core) fn can_free_space(&self) -> bool {
-        !self.is_stalled() && (self.exhausted_resource().is_none() || self.usable_reserve_bytes() > 0)
+        !self.is_stalled() && (self.limiting_resource().is_none() || self.usable_reserve_bytes() > 0)
     }
 
     /// Returns how many bytes one relocation may write on a full disk. It is at most half a segment, because the
@@ -188,17 +225,32 @@ impl Replica {
 
     /// Returns the preallocated bytes, without a sixteenth of a segment for elections and no-op entries.
     fn usable_reserve_bytes(&self) -> u64 {
-        self.log().preallocated_bytes().saturating_sub(self.log().settings().segment_bytes / 16)
+        let of_quorum = self.quorum_shortage.map_or(u64::MAX, |shortage| shortage.preallocated_bytes);
+        self.log()
+            .preallocated_bytes()
+            .min(of_quorum)
+            .saturating_sub(self.log().settings().segment_bytes / 16)
     }
 
     /// Returns whether the disk works and has space for essential writes, even if the leader rejects client writes.
     pub(in crate::core) fn can_write_essentials(&self) -> bool {
-        !self.is_stalled() && (self.exhausted_resource().is_none() || self.log().has_spare())
+        !self.is_stalled() && (self.limiting_resource().is_none() || self.has_spare_segment())
     }
 }
 
-fn only_deletes_keys(effect: &EntryEffect) -> bool {
-    effect
-        .key_changes()
-        .is_some_and(|change| change.written.iter().all(|it| matches!(it, KeyWrite::Delete { .. })))
+/// Returns whether `reject_hint` holds the sender's shortage. Raft does not use that field in these messages.
+fn carries_shortage(message: &Message) -> bool {
+    is_heartbeat_response(message)
+        || message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject
+}
+
+/// Returns whether a transaction only deletes keys, or removes a fence. The latter has to write one key.
+fn is_deletion(effect: &EntryEffect) -> bool {
+    let EntryEffect::Commit(commit) = effect else { return false };
+    let puts = commit.op.written.iter().filter(|write| matches!(write, KeyWrite::Put { .. })).count();
+    match commit.op.fences[..] {
+        [] => puts == 0,
+        [(_, None)] => puts <= 1,
+        _ => false,
+    }
 }

@@ -22,6 +22,7 @@ mod disk_stall;
 mod election_timeout;
 mod follower_subscriptions;
 pub(super) mod lost_vote_recovery;
+mod peer_disks;
 mod peer_messaging;
 pub(super) mod peer_protocol;
 mod pending_fsync;
@@ -93,8 +94,11 @@ pub(super) struct Replica {
     pending_sync: Option<PendingSync>,
     /// The peers whose last heartbeat response reported a stalled disk, and when it arrived.
     peers_stalled_at: BTreeMap<BrokerId, MonotonicTime>,
-    /// The peers whose last heartbeat response reported that their log can grow, and when it arrived.
-    peers_with_space_at: BTreeMap<BrokerId, MonotonicTime>,
+    peer_disks: peer_disks::PeerDisks,
+    /// The shortage of a follower without which this leader cannot commit.
+    quorum_shortage: Option<peer_disks::LogShortage>,
+    /// The size of this leader's log in bytes, if it is trimmed, and 0 otherwise. Heartbeats carry it.
+    trimmed_log_bytes: u64,
     /// When this broker's disk became full, if it is full.
     disk_full_since: Option<MonotonicTime>,
     /// The resource that checkpoints would lack if the state grew.
@@ -159,7 +163,9 @@ impl Replica {
             last_write_at: None,
             pending_sync: None,
             peers_stalled_at: BTreeMap::new(),
-            peers_with_space_at: BTreeMap::new(),
+            peer_disks: peer_disks::PeerDisks::default(),
+            quorum_shortage: None,
+            trimmed_log_bytes: 0,
             disk_full_since: None,
             checkpoint_shortage: None,
             next_preallocation_at: now,

@@ -4,7 +4,9 @@
 //!
 //! - Every message carries the sender's log time, wall-clock time, feature level and scheduling delay, and whether it
 //!   serves subscriptions.
-//! - A heartbeat response reports whether the sender's disk is stalled, and whether its log can grow.
+//! - A heartbeat response reports whether the sender's disk is stalled.
+//! - A heartbeat response and an acknowledgement report whether the sender's log can grow.
+//! - A heartbeat carries the size of the leader's log.
 //! - A response to a vote request carries the term of the sender's last entry, as the request does.
 //! - An append carries the chained checksum of the log before its entries, so a follower detects diverged logs before
 //!   it appends.
@@ -36,8 +38,9 @@ impl Replica {
         &mut self,
         now: MonotonicTime,
         from: BrokerId,
-        message: PeerMessage,
+        mut message: PeerMessage,
     ) -> Result<(), HaltReason> {
+        self.check_snapshot_frees_space(from, &message.raft)?;
         // Too much unsynced data is in memory. Drop the message; the peer will resend it.
         if self.node.is_backlog_full() {
             return Ok(());
@@ -56,8 +59,8 @@ impl Replica {
         let (log_time_ms, term) = (message.log_time_ms, message.raft.term);
         let delay_us = u64::from(message.scheduling_delay_ms) * 1000;
         self.starvation.record_peer_delay(from, delay_us);
-        let disk = disk_stall::is_heartbeat_response(&message.raft)
-            .then_some((message.raft.reject, message.raft.reject_hint == 1));
+        self.record_peer_shortage(from, &mut message.raft);
+        let is_stalled = disk_stall::is_heartbeat_response(&message.raft).then_some(message.raft.reject);
         let committed = (kind == MessageType::MsgHeartbeat).then_some(message.raft.index);
         let leader_commit = committed.or((kind == MessageType::MsgAppend).then_some(message.raft.commit));
         self.record_follower_message(from, message.has_readers);
@@ -74,9 +77,8 @@ impl Replica {
                 self.record_leader_commit(leader_commit);
             }
             self.catch_up_target = self.catch_up_target.or(committed);
-            if let Some((is_stalled, is_full)) = disk {
+            if let Some(is_stalled) = is_stalled {
                 self.record_peer_disk_stall(now, from, is_stalled);
-                self.record_peer_disk_full(now, from, is_full);
             }
         }
         Ok(())
@@ -177,7 +179,8 @@ impl Replica {
             self.node.annotate_heartbeat(&mut raft);
             self.node.annotate_vote_response(&mut raft);
             self.report_disk_stall(now, &mut raft);
-            self.report_disk_full(&mut raft);
+            self.report_shortage(&mut raft);
+            self.report_log_size(&mut raft);
             self.record_sent_commit(&raft);
             if let Some(chain) = self.prev_log_chain(&raft)? {
                 self.enqueue_message(raft, chain, log_time_ms);

@@ -26,8 +26,9 @@
 //! | heartbeat | `log term` | term of the entry at `commit`; 0 if unknown |
 //! | heartbeat | `commit` | the leader's commit index, capped at the receiver's match index |
 //! | heartbeat | `index` | the leader's own commit index |
+//! | heartbeat | `reject hint` | size of the leader's segments in bytes; 0 if it has deleted none |
 //! | heartbeat response | "rejected" | the sender's disk is stalled |
-//! | heartbeat response | `reject hint` | 1 if the sender's log cannot grow |
+//! | heartbeat response, acknowledgement | `reject hint` | 0 if the sender's log can grow; see `peer_disks.rs` |
 //! | ReadIndex response | entry data | all zeros if the follower has not asked: a commit notice |
 //! | "snapshot" | `index` | first index of the leader's log; the receiver needs an earlier entry |
 //!

@@ -9,6 +9,9 @@
 //! 4. It installs both (`core/applied_state/snapshot.rs`) and restarts its core.
 //! 5. Raft replicates the remaining entries.
 //!
+//! A follower with a full disk starts at step 2 if the leader's log is smaller than its own. The trim that would free
+//! its disk comes after entries that it cannot store.
+//!
 //! The cluster loses little availability during the catch-up, because such a follower cannot help to commit anything
 //! until it has the new log. Only reads that need a ReadIndex quorum may have to wait, if another broker fails.
 
@@ -36,10 +39,38 @@ impl Replica {
         }
         self.next_snapshot_notice_at = now + SNAPSHOT_NOTICE_INTERVAL_US;
         let (from, term, index) = (self.id.0, self.node.term(), self.log().first_index());
+        self.trimmed_log_bytes = if index > 1 { self.log().file_bytes() } else { 0 };
         for to in self.node.followers_needing_snapshot() {
             let mut message = Message { to, from, term, index, ..Message::default() };
             message.set_msg_type(MessageType::MsgSnapshot);
             self.enqueue_message(message, 0, self.clock.read(now));
+        }
+    }
+
+    /// Adds the size of the log to a heartbeat, in a field that Raft does not use there.
+    pub(super) fn report_log_size(&self, message: &mut Message) {
+        if message.get_msg_type() == MessageType::MsgHeartbeat {
+            message.reject_hint = self.trimmed_log_bytes;
+        }
+    }
+
+    /// Halts a follower that cannot store entries, if a heartbeat shows that the leader's log and the spare segments
+    /// would fit into the space of its own log.
+    pub(super) fn check_snapshot_frees_space(
+        &self,
+        leader: BrokerId,
+        message: &Message,
+    ) -> Result<(), HaltReason> {
+        let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= self.term();
+        if !is_heartbeat || !self.is_reserve_exhausted() {
+            return Ok(());
+        }
+        let settings = self.log().settings();
+        let room_bytes =
+            self.log().file_bytes().saturating_sub(settings.spares as u64 * settings.segment_bytes);
+        match (1..=room_bytes).contains(&message.reject_hint) {
+            true => Err(HaltReason::NeedsSnapshot { leader }),
+            false => Ok(()),
         }
     }
 

@@ -131,7 +131,8 @@ impl SingleNodeBroker {
         Checkpoint::prune(&self.disk, CHECKPOINTS_KEPT).expect(DISK_NEVER_FAILS);
         self.core.handle_checkpoint(retention_bounds);
         if let Some(removal) = self.core.poll_segment_deletion() {
-            self.core.handle_segments_removed(removal.run().expect(DISK_NEVER_FAILS));
+            removal.run().expect(DISK_NEVER_FAILS);
+            self.core.handle_segments_removed();
         }
     }
 

@@ -52,6 +52,9 @@ const LOG_TO_CHECKPOINT_SIZE_RATIO: u64 = 2;
 const PAUSE_US_PER_BYTE: u64 = 1;
 /// Interval at which a failed checkpoint or reservation is retried, in microseconds.
 const RETRY_US: u64 = 1_000_000;
+/// After a restart, no segment is deleted before this uptime, unless the log grows by [`HOLD_GRACE_SEGMENTS`].
+const HOLD_GRACE_END: MonotonicTime = MonotonicTime::from_ms(5_000);
+const HOLD_GRACE_SEGMENTS: u64 = 2;
 /// The reserve has a multiple of this many bytes.
 const RESERVE_STEP_BYTES: u64 = 1 << 20;
 
@@ -74,6 +77,7 @@ pub(in crate::io) struct Checkpointer {
     /// When the reserve last failed to grow, unless it has been resized since.
     reserve_failed_at: Option<MonotonicTime>,
     is_busy: bool,
+    has_restarted: bool,
     /// Whether a checkpoint on disk is corrupt.
     has_corrupt: bool,
     /// The error of the last checkpoint, or `None` if it succeeded.
@@ -129,6 +133,7 @@ impl Checkpointer {
             reserved_bytes: 0,
             reserve_failed_at: None,
             is_busy: false,
+            has_restarted: schedule.newest_index > 0,
             has_corrupt: schedule.has_corrupt,
             error: None,
         })
@@ -164,6 +169,15 @@ impl Checkpointer {
         core.is_reclaim_urgent() || core.is_checkpoint_awaited_by_peer(self.newest.index)
     }
 
+    /// Returns whether the broker has just restarted, so that running transfers may not have renewed their holds yet.
+    fn awaits_holds(&self, now: MonotonicTime, core: &BrokerCore) -> bool {
+        let log = core.log();
+        self.has_restarted
+            && now < HOLD_GRACE_END
+            && log.counters().block_bytes < HOLD_GRACE_SEGMENTS * log.settings().segment_bytes
+            && core.exhausted_resource().is_none()
+    }
+
     /// Handles the result of the checkpoint thread, and gives it the next task that is due.
     pub(in crate::io) fn poll(&mut self, now: MonotonicTime, core: &mut BrokerCore) {
         let mut has_just_reserved = false;
@@ -183,7 +197,8 @@ impl Checkpointer {
         if self.is_busy {
             return;
         }
-        let task = core.poll_segment_deletion().map(CheckpointTask::Remove);
+        let deletion = if self.awaits_holds(now, core) { None } else { core.poll_segment_deletion() };
+        let task = deletion.map(CheckpointTask::Remove);
         // A reserve that grows with each entry must not keep the thread from writing a checkpoint.
         let task = task.or_else(|| self.due_reservation(now, core).filter(|_| !has_just_reserved));
         if let Some(task) = task.or_else(|| self.due_checkpoint(now, core)) {
@@ -212,7 +227,7 @@ impl Checkpointer {
                 self.finished_at = now;
                 self.error = Some(error);
             }
-            CheckpointOutcome::Removed { segments } => core.handle_segments_removed(segments),
+            CheckpointOutcome::Removed => core.handle_segments_removed(),
             CheckpointOutcome::Reserved { bytes } => {
                 self.reserved_bytes = bytes;
                 self.reserve_failed_at = None;
@@ -236,7 +251,10 @@ impl Checkpointer {
     fn due_reservation(&self, now: MonotonicTime, core: &BrokerCore) -> Option<CheckpointTask> {
         let next_bytes = self.sizes[0] + self.growth_bytes(core);
         let needed = next_bytes + self.sizes.iter().map(|size| next_bytes.saturating_sub(*size)).sum::<u64>();
-        let bytes = (needed + needed / 4).next_multiple_of(RESERVE_STEP_BYTES) + RESERVE_STEP_BYTES;
+        // A freed segment must have room for a new one, although the checkpoints have taken some of its space.
+        let needs_segment = core.log().exhausted_resource().is_some() && !core.log().has_spare();
+        let extra_bytes = if needs_segment { 0 } else { RESERVE_STEP_BYTES };
+        let bytes = (needed + needed / 4).next_multiple_of(RESERVE_STEP_BYTES) + extra_bytes;
         let is_due =
             self.reserve_failed_at.map_or(bytes != self.reserved_bytes, |at| now.since(at) >= RETRY_US);
         is_due.then(|| CheckpointTask::Reserve { disk: Arc::clone(&self.disk), bytes })
@@ -306,8 +324,8 @@ enum CheckpointTask {
 enum CheckpointOutcome {
     /// A checkpoint of `bytes` bytes was written.
     Saved { pins: StatePins, bytes: u64 },
-    /// `segments` segment files were deleted.
-    Removed { segments: u64 },
+    /// Segment files were deleted.
+    Removed,
     /// The checkpoint could not be written, for the given reason.
     Failed(String),
     /// The reserve has `bytes` bytes.
@@ -338,7 +356,7 @@ impl BlockingTask for CheckpointTask {
             Self::Remove(removal) => {
                 let segments = removal.run()?;
                 tracing::info!(segments, "deleted log segments that are no longer needed");
-                return Ok(CheckpointOutcome::Removed { segments });
+                return Ok(CheckpointOutcome::Removed);
             }
         };
         let save = || -> Result<CheckpointOutcome, SaveCheckpointError> {

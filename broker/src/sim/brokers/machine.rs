@@ -582,7 +582,8 @@ impl SimMachine {
             }
         }
         if let Some(deletion) = core.poll_segment_deletion() {
-            core.handle_segments_removed(deletion.run()?);
+            deletion.run()?;
+            core.handle_segments_removed();
         }
         for task in self.preallocate_tasks.drain(..) {
             core.handle_preallocated(local, task.run()?);

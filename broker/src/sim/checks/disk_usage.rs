@@ -43,7 +43,7 @@ pub(in crate::sim) fn has_finished_reclaiming(core: &BrokerCore) -> bool {
     let status = core.retention_status();
     let is_held =
         status.pins.iter().any(|pin| matches!(pin.holder, LogPinHolder::Snapshot(_) | LogPinHolder::Backup));
-    !status.is_reclaiming && !is_held && core.status().exhausted.is_none()
+    !status.is_reclaiming && !is_held && core.limiting_resource().is_none()
 }
 
 /// Checks that the trimmed part of a broker's log is at most twice the data that must stay, apart from rounding.

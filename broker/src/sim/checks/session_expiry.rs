@@ -121,7 +121,7 @@ impl SessionExpiryChecker {
             {
                 // Trust the stall that the broker reports. A false report cannot hide a bug, because the broker's
                 // clients would get no responses, which fails another check.
-                if core.is_stalled() || core.exhausted_resource().is_some() {
+                if core.is_stalled() || core.limiting_resource().is_some() {
                     // The broker reports a stall with a delay, so backdate the start of the stall.
                     *before = (*before).min(MonotonicTime(now.0.saturating_sub(2 * STALL_US)));
                     return;

@@ -47,6 +47,7 @@ impl WriteOp for TrimTopic {
             }
         });
         state.advance_first();
+        state.last_expiry_index = state.index;
         // No client waits for this response.
         Response::Rejected(Rejection::Unavailable)
     }
