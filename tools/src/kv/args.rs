@@ -263,8 +263,8 @@ Examples:
     },
     /// Discard the history of keys before a revision.
     #[command(after_help = "\
-Current values are never removed. The command is idempotent. It frees memory on the brokers; the log on their disks \
-keeps every value.
+Current values are never removed. The command is idempotent. It frees memory on the brokers, and lets them delete \
+the segments that only the history has kept. `sequor kv get KEY -o json` shows the current revision.
 
 Examples:
   sequor kv compact 1000")]

@@ -29,6 +29,8 @@ use crate::admin::check::{self, disk_space::describe_holder};
 
 /// Interval between polls of the brokers.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A full broker pauses between two relocations, until it has a new segment. It has finished after this much idle time.
+const FULL_DISK_IDLE_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -38,7 +40,7 @@ still deduplicate the writes of each producer. A topic with its own retention ke
 
 The command waits until the brokers have deleted the unneeded segments, and prints the freed space on stderr. \
 Brokers delete only whole segments (`segment_bytes`, 64 MiB by default), and never the newest one. With `--no-wait`, \
-they do so in the background.
+they do so in the background. `--before 0` deletes no record, and only frees what the brokers no longer need.
 
 For automatic retention by size or age, set `keep_bytes` or `keep_hours` in the brokers' configuration.
 
@@ -59,7 +61,7 @@ pub(crate) struct TrimArgs {
     no_wait: bool,
 }
 
-/// The flags that say what a trim does with unprocessed records.
+// The flags that say what a trim does with unprocessed records.
 #[derive(Debug, clap::Args)]
 pub(super) struct UnprocessedArgs {
     /// Keep the records that a consumer group has not processed yet.
@@ -138,6 +140,7 @@ struct TrimProgress {
     commit: u64,
     applied: u64,
     removed_bytes: u64,
+    is_full: bool,
     retention: RetentionStatus,
 }
 
@@ -148,8 +151,14 @@ impl TrimProgress {
         let removed_before = initial.map_or(0, |initial| initial.removed_bytes);
         let freed = self.removed_bytes.checked_sub(removed_before).unwrap_or(self.removed_bytes);
         let mut text = format!("broker {id} has freed {} MiB", freed >> 20);
+        if freed == 0 && !self.is_full && initial.is_some_and(|initial| initial.is_full) {
+            text = format!("broker {id} has space again");
+        }
         if self.retention.is_reclaiming {
             return text + " so far, and continues in the background";
+        }
+        if self.is_full {
+            text += ", and its log still cannot grow";
         }
         for pin in self.retention.pins.iter().filter(|pin| pin.holder != LogPinHolder::Records) {
             let (holder, advice) = describe_holder(pin.holder);
@@ -169,7 +178,16 @@ async fn fetch_progress(client: &Client) -> Result<BTreeMap<u64, TrimProgress>, 
     let to_progress = |row: &BrokerStatusRow| {
         let BrokerCounters { removed_bytes, .. } = row.counters?;
         let retention = healths.get(&row.id)?.retention.clone();
-        Some((row.id, TrimProgress { commit: row.commit?, applied: row.applied?, removed_bytes, retention }))
+        Some((
+            row.id,
+            TrimProgress {
+                commit: row.commit?,
+                applied: row.applied?,
+                removed_bytes,
+                is_full: row.exhausted.is_some(),
+                retention,
+            },
+        ))
     };
     Ok(rows.iter().filter_map(to_progress).collect())
 }
@@ -180,9 +198,18 @@ async fn wait_for_space(client: &Client, deadline: Instant) -> Result<BTreeMap<u
     let mut is_logged = false;
     // The commit index at a poll in which no broker was busy. A follower may still have lagged then.
     let mut quiet_commit = None;
+    let mut busy_at = started;
+    let mut last_removed_bytes = None;
     loop {
         let brokers = fetch_progress(client).await?;
-        let is_quiet = brokers.values().all(|broker| !broker.retention.is_reclaiming);
+        let is_busy = brokers.values().any(|broker| broker.retention.is_reclaiming);
+        let removed_bytes: u64 = brokers.values().map(|broker| broker.removed_bytes).sum();
+        if last_removed_bytes.replace(removed_bytes) != Some(removed_bytes) || is_busy {
+            busy_at = Instant::now();
+        }
+        let may_resume =
+            brokers.values().any(|broker| broker.is_full) && busy_at.elapsed() < FULL_DISK_IDLE_TIME;
+        let is_quiet = !is_busy && !may_resume;
         let is_applied = |commit| brokers.values().all(|broker| broker.applied >= commit);
         if is_quiet && quiet_commit.is_some_and(is_applied) || Instant::now() >= deadline {
             return Ok(brokers);

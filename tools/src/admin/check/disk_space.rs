@@ -11,9 +11,10 @@ use super::finding::{Finding, Severity};
 pub(crate) fn describe_holder(holder: LogPinHolder) -> (String, &'static str) {
     match holder {
         LogPinHolder::Records => ("records".into(), "`sequor trim` deletes the oldest ones"),
-        LogPinHolder::KeyHistory => {
-            ("key history".into(), "`sequor kv compact` discards it, and `sequor kv retain` shortens it")
-        }
+        LogPinHolder::KeyHistory => (
+            "key history".into(),
+            "`sequor kv compact REVISION` discards it, and `sequor kv retain` shortens it",
+        ),
         LogPinHolder::Values => {
             ("the values of keys".into(), "`sequor kv del` and then `sequor kv compact` remove them")
         }

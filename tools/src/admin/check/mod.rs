@@ -196,7 +196,7 @@ impl CheckReport {
     fn new(summary: String, mut findings: Vec<Finding>) -> Self {
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
         let level = findings.first().map_or(Severity::Ok, |worst| worst.level);
-        let summary = match &*findings {
+        let summary = match &findings[..findings.partition_point(|finding| finding.level > Severity::Ok)] {
             [] => summary,
             [only] => only.message.clone(),
             [worst, others @ ..] => format!("{}; and {} more", worst.message, others.len()),
@@ -419,13 +419,15 @@ fn check_readiness(
         BrokerReadiness::DiskStalled => {
             (format!("the disk of broker {id} is not responding"), "check its disk".to_owned())
         }
-        BrokerReadiness::Preparing => {
-            (format!("broker {id} is preallocating its first segments"), "wait; this takes seconds".to_owned())
-        }
+        BrokerReadiness::Preparing => (
+            format!("broker {id} is preallocating its first segments"),
+            "wait; this takes seconds".to_owned(),
+        ),
         BrokerReadiness::Full(lacking) => (
             format!("the log of broker {id} cannot grow: {}", lacking.exhaustion_message()),
-            "while it is the leader, the cluster cannot accept writes. Free space with `sequor trim`, or see \
-             docs/operations.md".to_owned(),
+            "writes need a leader and a quorum with space. Free some with `sequor trim`, or see \
+             docs/operations.md"
+                .to_owned(),
         ),
     };
     Some(Finding::new(level, message, advice))
@@ -693,5 +695,7 @@ mod tests {
         let text = CheckReport::new(String::new(), vec![warning, critical]).text();
         assert_eq!(text, "CRITICAL: d; and 1 more\nCRITICAL d: e\nWARNING a / b: c\n");
         assert_eq!(CheckReport::new("well".to_owned(), Vec::new()).text(), "OK: well\n");
+        let note = Finding::new(Severity::Ok, "f", "g");
+        assert_eq!(CheckReport::new("well".to_owned(), vec![note]).text(), "OK: well\nOK f: g\n");
     }
 }
