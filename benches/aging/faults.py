@@ -13,6 +13,8 @@ from workload import RECORD_BYTES, describe_topic, value, verify_topic
 CYCLE_WINDOWS = 10
 # A broker deletes the segments that a transfer has held at its next checkpoint. There are 16 in a window.
 RECLAIM_WINDOWS = 1 / 4
+# The connections that a fault has ended keep their sockets and buffers for about three seconds.
+DRAIN_WINDOWS = 1 / 2
 QUIET_WINDOWS_MIN = 1 / 8
 
 
@@ -77,8 +79,8 @@ class Faults:
         self.transfers.append(span)
         fault(victim)
         self.cluster.wait_until_caught_up()
-        span[1] = self.workload.windows + RECLAIM_WINDOWS
-        self.held_until = min(self.held_until, span[1])
+        span[1] = self.workload.windows + DRAIN_WINDOWS
+        self.held_until = min(self.held_until, self.workload.windows + RECLAIM_WINDOWS)
         # A slow transfer delays the next fault, so that there are samples in between.
         self.workload.wait_until(span[1] + QUIET_WINDOWS_MIN)
 

@@ -18,6 +18,9 @@ SEGMENT_BYTES = KEEP_BYTES // 16
 # What promised data may cost: a batch of `audit` in addition to its record, and one revision of the key history.
 BATCH_OVERHEAD_BYTES = 160
 REVISION_BYTES = 256
+# A revision is also in the checkpoint that is being written and read back. Brokers that have just restarted, and so
+# cannot have leaked, need about this much more memory for each one.
+REVISION_MEMORY_BYTES = 1024
 
 # `promised` is the part of `level` that is due to the data that is promised to stay.
 Sample = collections.namedtuple("Sample", "windows level promised is_in_transfer")
@@ -74,7 +77,7 @@ class Levels:
         is_in_transfer = any(windows <= end for _, end in self.faults.transfers[-1:])
         history_bytes = self.revision * REVISION_BYTES
         promised_bytes = history_bytes + self.workload.steps * (RECORD_BYTES["audit"] + BATCH_OVERHEAD_BYTES)
-        promised = {DISK: promised_bytes / MIB, MEMORY: history_bytes / MIB}
+        promised = {DISK: promised_bytes / MIB, MEMORY: self.revision * REVISION_MEMORY_BYTES / MIB}
         checkpoint = max(map(checkpoint_bytes, self.cluster.machines))
         bound_mib = disk_bound(promised_bytes, checkpoint, is_held=windows < self.faults.held_until) / MIB
         self.bounds.append(Sample(windows, bound_mib, 0, is_in_transfer))
