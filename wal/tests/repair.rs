@@ -140,6 +140,24 @@ fn lose_any_sector(harness: &Harness, state: EntryId) {
 }
 
 #[test]
+fn flipped_bit_in_any_byte_of_a_header_is_repaired() {
+    let harness = log();
+    let original = all_entries(&harness.log);
+    let mut peer = peer(&harness);
+    for name in harness.segments() {
+        let image = harness.image(&name);
+        let sectors = (512..image.len()).step_by(512).filter(|at| image[*at..*at + 512] != [0; 512]);
+        for at in sectors.flat_map(|sector| sector..sector + 96) {
+            let disk = harness.disk.durable_copy();
+            disk.flip(&name, at as u64, 0);
+            let log =
+                repair_all(&disk, &mut peer).unwrap_or_else(|error| panic!("byte {at} of {name}: {error}"));
+            assert_eq!(all_entries(&log), original, "byte {at} of {name}");
+        }
+    }
+}
+
+#[test]
 fn later_block_at_the_start_of_a_segment_is_not_taken_for_its_first() {
     let mut harness = Harness::new();
     for _ in 0..30 {

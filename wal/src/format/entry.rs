@@ -78,6 +78,13 @@ pub struct EntryId {
 }
 
 impl EntryId {
+    /// Returns whether both ids name the same entry, even if the term of one comes from a corrupt block header. The
+    /// chained checksum covers the true term.
+    #[must_use]
+    pub fn is_same_entry(self, other: Self) -> bool {
+        self.index == other.index && self.chain == other.chain
+    }
+
     /// Returns the id of index 0, the position before the first entry of a cluster's log.
     #[must_use]
     pub fn start(cluster: &[u8; 16]) -> Self {

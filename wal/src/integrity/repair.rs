@@ -54,7 +54,7 @@ const BLOCK_BYTES_MAX: usize = 64 << 10;
 pub struct MissingEntryRange {
     /// The entry before the gap.
     pub prev_entry: EntryId,
-    /// The last missing entry.
+    /// The last missing entry. Compare it with [`EntryId::is_same_entry`], because its term may be corrupt.
     pub last_entry: EntryId,
 }
 
@@ -179,10 +179,12 @@ impl RepairPlan {
             items.iter().any(|item| matches!(item, ScanItem::Fault(fault) if fault.is_proven_corrupt));
         let first = bytes.slice(usize::try_from(header.first_position()).expect("within the file")..);
         let verified = verified_predecessor(&header, &first);
+        // Only the checksum of the whole block confirms the term of its predecessor.
+        let is_first_intact = matches!(items.first(), Some(ScanItem::Block(..)));
         let earlier = match verified {
             // The fault is in this segment, and its start is known, so the earlier segments need not be read.
             // With a corrupt header, a repair of the previous segment has not seen that start, and may end too early.
-            Some(end) if is_corrupt && first_block(disk, id)?.is_some() => {
+            Some(end) if is_corrupt && is_first_intact && first_block(disk, id)?.is_some() => {
                 EarlierSegments { previous: None, end, committed: start }
             }
             _ => EarlierSegments::read(disk, &names, id, incarnation, start)?,
@@ -191,6 +193,12 @@ impl RepairPlan {
             first.first_chunk().and_then(|head| block::BlockHeader::decode(head, first.len() as u64).ok());
         let claimed = claimed.map(|block| block.predecessor()).filter(|before| *before == earlier.end);
         let before = match verified.or(claimed) {
+            Some(before) if before.is_same_entry(earlier.end) => earlier.end,
+            Some(before)
+                if !is_first_intact && before.index <= earlier.end.index && earlier.previous.is_some() =>
+            {
+                earlier.committed
+            }
             Some(before) if before.index <= earlier.end.index || earlier.previous.is_none() => before,
             // The previous segment has lost its end, which recovery reports at the first block of this segment. Repair
             // the previous segment instead.
@@ -507,7 +515,7 @@ impl RepairPlan {
             }
         }
         let first = self.prev_entry.index + 1;
-        if last == self.last {
+        if last.is_same_entry(self.last) {
             Ok(())
         } else {
             Err(RepairError::EntryMismatch { file, first, last: self.last.index })
@@ -594,7 +602,7 @@ fn fetch(
             break;
         }
     }
-    if after == gap.last_entry {
+    if after.is_same_entry(gap.last_entry) {
         return Ok(());
     }
     Err(RepairError::EntryMismatch {
@@ -684,8 +692,11 @@ fn verified_predecessor(header: &SegmentHeader, from: &Bytes) -> Option<EntryId>
     let before = first.predecessor();
     // A misdirected write may have put a later block here.
     let is_own = first.segment == header.segment && first.kind != BlockKind::Follows;
-    (is_own && salvage_block(&first, from).next().is_some_and(|salvaged| salvaged.prev_entry == before))
-        .then_some(before)
+    (is_own
+        && salvage_block(&first, from)
+            .next()
+            .is_some_and(|salvaged| salvaged.prev_entry == before && before.term <= salvaged.id.term))
+    .then_some(before)
 }
 
 /// Splits the range from `before` to `last` into salvaged entries and the gaps between them.
@@ -693,7 +704,7 @@ fn parts(before: EntryId, last: EntryId, salvaged: &BTreeMap<Index, SalvagedEntr
     let (mut parts, mut at) = (Vec::new(), before);
     while at.index < last.index {
         let mut rest = salvaged.range(at.index + 1..=last.index).map(|(_, salvaged)| salvaged);
-        match rest.clone().next().filter(|next| next.prev_entry == at) {
+        match rest.clone().next().filter(|next| next.prev_entry.is_same_entry(at)) {
             Some(next) => {
                 parts.push(RepairPart::Salvaged(next.entry.clone(), next.id));
                 at = next.id;
@@ -706,7 +717,7 @@ fn parts(before: EntryId, last: EntryId, salvaged: &BTreeMap<Index, SalvagedEntr
             }
         }
     }
-    if at == last {
+    if at.is_same_entry(last) {
         parts
     } else {
         vec![RepairPart::Missing(MissingEntryRange { prev_entry: before, last_entry: last })]

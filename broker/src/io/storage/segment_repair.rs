@@ -230,7 +230,7 @@ impl Repairer {
                 rest.prev_entry = next.iter().fold(rest.prev_entry, EntryId::advance);
                 entries.extend(next);
             }
-            if rest.prev_entry == gap.last_entry {
+            if rest.prev_entry.is_same_entry(gap.last_entry) {
                 return Ok(entries);
             }
             if entries.is_empty() {

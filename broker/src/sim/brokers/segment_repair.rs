@@ -109,7 +109,7 @@ impl SimWorld {
             let complete = copies.find(|copy| {
                 let last = copy.iter().fold(gap.prev_entry, EntryId::advance);
                 missing = missing.max(gap.last_entry.index.min(last.index + 1));
-                last == gap.last_entry
+                last.is_same_entry(gap.last_entry)
             });
             entries.extend(complete.ok_or(missing)?);
         }
