@@ -63,7 +63,7 @@ impl SimWorld {
             // The peer has not synced the entries yet, or its log has changed.
             let Some(entries) = entries else { return Ok(()) };
             last = truncated.append(last, entries).expect("no disk fails in this profile");
-            if chance(&mut self.random, CRASHES_PER_MILLE) {
+            if chance(&mut self.random, CRASHES_PER_MILLE) && self.now < self.fault_phase_end {
                 machine.disk().crash(last.index);
                 self.machine(broker).lost_vote = None;
                 self.coverage.record("crashed during log tail recovery");
