@@ -18,8 +18,8 @@ SEGMENT_BYTES = KEEP_BYTES // 16
 # What promised data may cost: a batch of `audit` in addition to its record, and one revision of the key history.
 BATCH_OVERHEAD_BYTES = 160
 REVISION_BYTES = 256
-# A revision is also in the checkpoint that is being written and read back. Brokers that have just restarted, and so
-# cannot have leaked, need about this much more memory for each one.
+# A revision is also in the checkpoint that is being written and read back. Without any faults, 6,000 consumer commits
+# raised the memory of the brokers by 0.6 to 0.9 KiB each.
 REVISION_MEMORY_BYTES = 1024
 
 # `promised` is the part of `level` that is due to the data that is promised to stay.
