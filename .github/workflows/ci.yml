@@ -24,7 +24,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5
         with:
-          go-version-file: benches/compat/etcd-client/go.mod
+          go-version-file: benches/system/compat/etcd-client/go.mod
           cache: false
       - uses: actions/setup-node@v4
         with:

@@ -2,8 +2,8 @@
 //!
 //! | file | command |
 //! |---|---|
-//! | `simulate/` | `simulate`: deterministic simulation of clusters, with faults derived from seeds |
-//! | `torture/` | `torture`: a chaos test of real processes under load that checks every guarantee |
+//! | `system/simulate/` | `simulate`: deterministic simulation of clusters, with faults derived from seeds |
+//! | `system/torture/` | `torture`: a chaos test of real processes under load that checks every guarantee |
 //! | `bench/` | `bench`: throughput, latency, and the time to recover from a failure |
 //! | `growth/` | `growth`: how costs grow with the number of clients, names and idle days |
 //! | `null_log/` | `null-log`: a baseline that only writes three copies to three disks |
@@ -31,9 +31,8 @@ mod lease_keep_alive_load;
 mod measurement;
 mod null_log;
 mod process_cpu_time;
-mod simulate;
 mod sweep_point;
-mod torture;
+mod system;
 
 use std::process::ExitCode;
 
@@ -43,6 +42,8 @@ use sequor_cli_common::{
     arg_parsing, exit_codes::CliError, global_flags::GlobalArgs, process_lifecycle::block_on,
 };
 use tracing_subscriber::filter::LevelFilter;
+
+use crate::system::{simulate, torture};
 
 /// Test and benchmark sequor, and compare it with similar systems.
 #[derive(Debug, Parser)]

@@ -1,6 +1,6 @@
 //! Tests of the etcd API where it meets sequor's own features: internal keys, fences, ACLs, the log, and multiple
-//! gateways. `benches/compat/etcd-differential --gateway` compares the responses with etcd's, and
-//! `benches/compat/etcd-programs` runs real clients.
+//! gateways. `benches/system/compat/etcd-differential --gateway` compares the responses with etcd's, and
+//! `benches/system/compat/etcd-programs` runs real clients.
 
 use std::{collections::BTreeSet, time::Duration};
 

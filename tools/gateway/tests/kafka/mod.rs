@@ -1,4 +1,4 @@
-//! Kafka's protocol, tested with single requests. `benches/compat/kafka-clients` runs real clients.
+//! Kafka's protocol, tested with single requests. `benches/system/compat/kafka-clients` runs real clients.
 
 mod access_control;
 mod fetch;
