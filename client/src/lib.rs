@@ -76,6 +76,8 @@ pub mod network;
 #[cfg(feature = "driver")]
 #[doc(hidden)]
 pub mod reserved_keys;
+#[cfg(feature = "driver")]
+pub mod stored;
 
 #[cfg(feature = "driver")]
 mod acl_admin;

@@ -89,6 +89,7 @@ impl KvError {
             | Self::Session(_)
             | Self::NoSuchKey { .. }
             | Self::Unreadable { .. }
+            | Self::Decode(_)
             | Self::EmptyPrefix => WriteOutcome::NotDone,
         }
     }

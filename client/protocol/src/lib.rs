@@ -40,6 +40,7 @@ pub mod ops;
 mod record;
 mod record_filter_index;
 pub mod relay;
+pub mod stored;
 pub mod stored_batch;
 mod timestamps;
 mod topic;

@@ -33,6 +33,7 @@ use crate::{
         Rejection, Response, RetainRequest, Revision, SessionPurpose, TxnResponse, WatchRequest,
     },
     records::producer::Producer,
+    stored::DecodeError,
 };
 
 /// TTL of the write session. Once the session has expired, the brokers reject its delayed writes.
@@ -126,7 +127,10 @@ pub enum KvError {
         /// The key that does not exist.
         key: Bytes,
     },
-    /// The value of a reserved key has an unexpected format or is incomplete.
+    /// The value of a reserved key has an unknown format version, or is malformed.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// Replaced by [`KvError::Decode`]: the value has an unexpected format or is incomplete.
     #[error("the value of {} cannot be read: a newer version of this program may have written it", .key.escape_ascii())]
     Unreadable {
         /// The key whose value cannot be decoded.
