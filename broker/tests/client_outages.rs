@@ -4,9 +4,10 @@ use std::{num::NonZeroU32, pin::pin, time::Duration};
 
 use sequor_broker::testing::simulate;
 use sequor_client::{
-    ConsumerError, HostIdentity, LockError,
+    ConsumerError, LockError,
     protocol::{FenceScope, Rejection},
 };
+use sequor_jobs::{HostIdentity, JobsExt};
 use tokio::time::{sleep, timeout};
 
 use crate::outages::{Outage, for_each_outage};

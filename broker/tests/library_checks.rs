@@ -4,13 +4,15 @@ use std::{convert::Infallible, num::NonZeroU32, time::Duration};
 
 use sequor_broker::testing::simulate;
 use sequor_client::{
-    AclError, AppendOnceError, CallError, Client, Config, ConnectError, ConsumerError, HostIdentity,
-    KeyRange, KvError, LockError, Op, RangeQuery, RebootLockError, Record, Transaction, UnprocessedPolicy,
-    durable_jobs::{JobRunHandle, RetryPolicy, RunOnceError, StepEvent},
+    AclError, AppendOnceError, CallError, Client, Config, ConnectError, ConsumerError, KeyRange, KvError,
+    LockError, Op, RangeQuery, Record, Transaction, UnprocessedPolicy,
     protocol::{
         AclRule, BrokerId, ChangeMemberRequest, FenceScope, InvalidRequestPart, MemberChange, Offset,
         QuotaKind, Rejection, Sequence, batch::BatchBuilder, limits::BATCH_BYTES_MAX,
     },
+};
+use sequor_jobs::{
+    HostIdentity, JobRunHandle, JobsExt, RebootLockError, RetryPolicy, RunOnceError, StepEvent,
 };
 
 use crate::record_helpers::{append, open};

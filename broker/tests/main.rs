@@ -56,7 +56,6 @@ mod restarts;
 mod restore;
 mod retention;
 mod retries;
-mod run_once;
 mod sans_io_core;
 mod semaphores;
 mod sequence_numbers;

@@ -13,6 +13,7 @@ use sequor_client::{
         limits::{TOKENS_MAX, UNSCOPED_TOKENS_MAX},
     },
 };
+use sequor_jobs::JobsExt;
 use tokio::{
     sync::Barrier,
     time::{sleep, timeout},

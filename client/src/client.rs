@@ -1,6 +1,7 @@
 //! The client handle, through which an application uses its cluster.
 
 use std::{
+    any::Any,
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -18,7 +19,6 @@ use tokio::{
 use crate::{
     config::Config,
     core::TargetBroker,
-    durable_jobs::SweepSchedule,
     error::{AppendError, CallError, ConnectError, TooManySubscriptions},
     health::ConnectionHealth,
     locks::{keep_alive::LeaseRenewer, shared_lease::SharedLeases, suspend_aware_clock::Stopwatch},
@@ -76,7 +76,8 @@ struct ClientInner {
     pending_revokes: watch::Sender<usize>,
     lease_renewer: LeaseRenewer,
     shared_leases: SharedLeases,
-    task_sweeps: SweepSchedule,
+    /// At most one value of each type: see [`Client::extension_state`].
+    extension_states: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
     /// The last result of [`Client::time_ms`], and the time since it was received.
     last_time: Mutex<Option<(i64, Stopwatch)>>,
     /// The highest fencing token that this client has held.
@@ -119,7 +120,7 @@ impl Client {
             pending_revokes,
             lease_renewer: keep_alive,
             shared_leases: SharedLeases::default(),
-            task_sweeps: SweepSchedule::default(),
+            extension_states: Mutex::default(),
             last_time: Mutex::default(),
             newest_token,
         };
@@ -432,7 +433,11 @@ impl Client {
 
     /// Like [`Client::time_ms`], but extrapolates a response of the last second. The result is behind by the time that
     /// this response took to arrive.
-    pub(crate) async fn estimated_time_ms(&self) -> Result<i64, CallError> {
+    ///
+    /// # Errors
+    ///
+    /// Fails under the same conditions as [`Client::time_ms`].
+    pub async fn estimated_time_ms(&self) -> Result<i64, CallError> {
         let last = self.last_time().map(|(now_ms, received)| (now_ms, received.elapsed()));
         match last.filter(|(_, age)| *age < Duration::from_secs(1)) {
             Some((now_ms, age)) => Ok(now_ms + i64::from(age.subsec_millis())),
@@ -489,8 +494,9 @@ impl Client {
         permit.map_err(|_| TooManySubscriptions { limit: self.shared.config.subscriptions })
     }
 
-    /// Starts a task with a handle of this client.
-    pub(crate) fn spawn<F>(&self, task: impl FnOnce(Self) -> F) -> JoinHandle<F::Output>
+    /// Starts a task with a handle of this client. In a simulated cluster, the task is paused and killed together
+    /// with the client's process.
+    pub fn spawn<F>(&self, task: impl FnOnce(Self) -> F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
     {
@@ -506,8 +512,19 @@ impl Client {
         &self.shared.shared_leases
     }
 
-    pub(crate) fn task_sweeps(&self) -> &SweepSchedule {
-        &self.shared.task_sweeps
+    /// Returns the value of type `T` that all handles of this client share, and creates it on the first call. A library
+    /// that is built on the client keeps its caches there. The value must not hold a `Client`, which would never be
+    /// dropped.
+    #[must_use]
+    pub fn extension_state<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
+        let mut states = self.shared.extension_states.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(state) = states.iter().find_map(|state| Arc::clone(state).downcast().ok()) {
+            return state;
+        }
+
+        let state = Arc::<T>::default();
+        states.push(state.clone());
+        state
     }
 
     /// Increments the number of pending lease revocations, or decrements it if `is_finished` is set.

@@ -42,11 +42,10 @@
 //! | module | contents |
 //! |---|---|
 //! | the crate root | the async API on tokio and quinn: [`Client`], [`Producer`], [`Tail`], [`Kv`], [`Lock`] |
-//! | [`durable_jobs`] | tasks that run once ([`Client::once`]), and jobs with several steps |
 //! | [`backup`] | backups of a running cluster |
 //! | [`protocol`] | the wire protocol between clients and brokers |
 //!
-//! The async API, [`durable_jobs`] and [`backup`] need the feature `driver`.
+//! The async API and [`backup`] need the feature `driver`.
 
 // The documentation of `Client` lists its methods in the order of these modules.
 #[cfg(feature = "driver")]
@@ -58,8 +57,6 @@ mod records;
 pub mod backup;
 #[doc(hidden)]
 pub mod core;
-#[cfg(feature = "driver")]
-pub mod durable_jobs;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzz;
@@ -137,7 +134,7 @@ pub use self::{
         lease::{Lease, LeaseValidity},
         lock::{Lock, LockBuilder, LockError, LockQueueEntry},
         lock_watcher::{LockChange, LockChangeKind, LockWatcher},
-        reboot_lock::{HostIdentity, RebootLock, RebootLockError, RebootSlot},
+        shared_lease::SharedLeaseLock,
         stale_holder_reports::StaleLockHolder,
         token_validator::{ExclusiveAccessGuard, TokenValidator, TokenValidatorError},
     },

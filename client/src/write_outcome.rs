@@ -4,8 +4,7 @@
 
 use crate::{
     AclError, AppendError, AppendOnceError, CallError, ConsumerError, IdAllocationError, KvError, LockError,
-    OpenProducerError, RebootLockError,
-    durable_jobs::{RunOnceError, TaskUpdateError},
+    OpenProducerError,
 };
 
 /// Whether a write that returned an error was applied. Reads change nothing, so their errors have no outcome.
@@ -199,50 +198,6 @@ impl IdAllocationError {
             | Self::Exhausted { .. }
             | Self::CorruptCounter { .. } => WriteOutcome::NotDone,
             Self::Call(error) => error.outcome(),
-            Self::Kv(error) => error.outcome(),
-        }
-    }
-}
-
-impl RebootLockError {
-    /// Returns whether the slot was acquired or released.
-    #[must_use]
-    pub fn outcome(&self) -> WriteOutcome {
-        match self {
-            Self::Full { .. } | Self::DuplicateName { .. } | Self::Watch(_) => WriteOutcome::NotDone,
-            Self::Lock(error) => error.outcome(),
-            Self::Call(error) => error.outcome(),
-            Self::Kv(error) => error.outcome(),
-        }
-    }
-}
-
-impl RunOnceError {
-    /// Returns whether the work of the task took effect. It is always safe to retry the call.
-    #[must_use]
-    pub fn outcome(&self) -> WriteOutcome {
-        match self {
-            Self::InvalidName | Self::Nested(_) | Self::Conflict { .. } | Self::Failed(_) => {
-                WriteOutcome::NotDone
-            }
-            Self::ResultUnavailable(_) | Self::Superseded(_) | Self::Unrecorded { .. } => WriteOutcome::Done,
-            Self::Busy(_) | Self::Unknown { .. } | Self::Lock(_) => WriteOutcome::Unknown,
-        }
-    }
-}
-
-impl TaskUpdateError {
-    /// Returns whether the task was changed. [`delete_tasks`](crate::durable_jobs::delete_tasks) may have deleted other
-    /// tasks before it failed.
-    #[must_use]
-    pub fn outcome(&self) -> WriteOutcome {
-        match self {
-            Self::NotFound(_)
-            | Self::Running(_)
-            | Self::AlreadyDone(_)
-            | Self::Unknown(_)
-            | Self::ResultTooLarge
-            | Self::EmptyPrefix => WriteOutcome::NotDone,
             Self::Kv(error) => error.outcome(),
         }
     }

@@ -13,7 +13,7 @@ use sequor_cli_common::{
         cluster_wait_notice::{self, WaitNoticeDelay},
     },
 };
-use sequor_jobs::Migrator;
+use sequor_migrate_state::Migrator;
 
 use crate::supervisor::{self, CommandArgs, WaitArgs};
 

@@ -11,11 +11,11 @@ use std::{
     time::Instant,
 };
 
+use sequor_capture_state::CdcState;
 use sequor_client::{
     Client, Config, Transaction,
     protocol::{CdcProgress, Revision},
 };
-use sequor_jobs::CdcState;
 use serde_json::Value;
 
 use crate::{

@@ -12,12 +12,10 @@ use std::{
     time::Duration,
 };
 
-use sequor_client::{
-    Client, Config,
-    durable_jobs::{
-        CHUNKED_VALUE_BYTES_MAX, RunOnceBuilder, RunOnceError, TaskResolution, TaskState, TaskUpdateError,
-        list_tasks,
-    },
+use sequor_client::{Client, Config};
+use sequor_jobs::{
+    CHUNKED_VALUE_BYTES_MAX, JobsExt, RunOnceBuilder, RunOnceError, TaskResolution, TaskState,
+    TaskUpdateError, list_tasks,
 };
 use serde::Deserialize;
 use tokio::runtime::Runtime;

@@ -12,9 +12,9 @@ use pyo3::{exceptions::PyValueError, prelude::*};
 use sequor_client::{
     CasBackoff, CasResult, Client, Config, ConsumerBuilder, KeyRange, RangeQuery, UnprocessedPolicy,
     WatchRequest,
-    durable_jobs::{self, TaskResolution, TaskUpdateError},
     protocol::{FenceScope, Offset, RecordFilter, Revision},
 };
+use sequor_jobs::{JobsExt, TaskResolution, TaskUpdateError};
 use tokio::time::timeout;
 
 use crate::{
@@ -396,8 +396,8 @@ impl Connection {
         self.0.spawn_cancellable(|_, runtime| async move {
             let client = runtime.client.client().await?;
             let tasks = match only_unknown {
-                true => durable_jobs::unknown_tasks(client, &prefix).await,
-                false => durable_jobs::list_tasks(client, &prefix).await,
+                true => sequor_jobs::unknown_tasks(client, &prefix).await,
+                false => sequor_jobs::list_tasks(client, &prefix).await,
             };
             Ok(tasks.map_err(BindingError::from_read)?.into_iter().map(to_task_tuple).collect::<Vec<_>>())
         })
@@ -422,7 +422,7 @@ impl Connection {
 
     fn delete_tasks(&self, prefix: String) -> PyResult<Call> {
         self.0.spawn_write(|_, runtime| async move {
-            Ok(durable_jobs::delete_tasks(runtime.client.client().await?, &prefix).await?.deleted)
+            Ok(sequor_jobs::delete_tasks(runtime.client.client().await?, &prefix).await?.deleted)
         })
     }
 }

@@ -5,11 +5,9 @@ use std::{error::Error, iter};
 use pyo3::{exceptions::PyValueError, prelude::*};
 use sequor_client::{
     AppendError, AppendOnceError, CallError, ConsumerError, ElectionError, KvError, LockError, TailError,
-    WriteOutcome,
-    core::NotAppliedError,
-    durable_jobs::{RunOnceError, TaskUpdateError, UnknownOutcome},
-    protocol::Rejection,
+    WriteOutcome, core::NotAppliedError, protocol::Rejection,
 };
+use sequor_jobs::{RunOnceError, TaskUpdateError, UnknownOutcome};
 
 /// The exception class. Each variant except `Value` has the name of its class in `pysequor.errors`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,12 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pyo3::prelude::*;
-use sequor_client::{
-    Client, LockError,
-    durable_jobs::{
-        CheckOutcome, RunOnceAttempt, RunOnceBuilder, RunOnceClaimResult, RunOnceError, TaskAction,
-        TaskResult, TaskState, TaskSummary, WorkOutcome,
-    },
+use sequor_client::{Client, LockError};
+use sequor_jobs::{
+    CheckOutcome, JobsExt, RunOnceAttempt, RunOnceBuilder, RunOnceClaimResult, RunOnceError, TaskAction,
+    TaskResult, TaskState, TaskSummary, WorkOutcome,
 };
 use tokio::{sync::Mutex, time::timeout};
 

@@ -191,8 +191,8 @@ fn reserved_names() -> String {
     ReservedKeyspace::reserved_locks().map(pattern).collect::<Vec<_>>().join(", ")
 }
 
-/// Checks the number of slots of a semaphore or a reboot lock.
-pub(super) fn check_slots(slots: usize) -> Result<(), LockError> {
+/// Checks the number of slots of a semaphore.
+fn check_slots(slots: usize) -> Result<(), LockError> {
     if (1..=LOCK_SLOTS_MAX).contains(&slots) { Ok(()) } else { Err(LockError::InvalidSlots) }
 }
 

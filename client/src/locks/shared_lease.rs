@@ -26,7 +26,7 @@ use super::{
 use crate::{
     CallError, Client, Compare, CompareOp, KeyRange, Kv, KvError, Lease, LeaseValidity, Op, Transaction,
     protocol::{SessionPurpose, Token},
-    reserved_keys::reserved_prefix,
+    reserved_keys::{is_valid_name, reserved_prefix},
 };
 
 /// A shared lease is revoked once no lock has been acquired with it for this long, and its last lock is released.
@@ -88,8 +88,11 @@ async fn keep_while_used(shared: Arc<SharedLease>) {
 }
 
 /// A lock with one slot that was acquired together with a write. Dropping it releases it in the background.
+///
+/// The lock costs no log entry of its own: a client's locks with the same TTL share a lease, and the caller's
+/// transactions write and delete its key. It excludes the holders of a [`Lock`](crate::Lock) with the same name.
 #[derive(Debug)]
-pub(crate) struct SharedLeaseLock {
+pub struct SharedLeaseLock {
     shared: Arc<SharedLease>,
     key: Bytes,
     token: Token,
@@ -100,16 +103,22 @@ pub(crate) struct SharedLeaseLock {
 
 impl SharedLeaseLock {
     /// Commits `txn` and acquires the lock `name`, or does neither. The release applies `undo`, unless
-    /// [`keep_write`](Self::keep_write) was called or the lock is lost. Cancel safe.
+    /// [`keep_write`](Self::keep_write) was called or the lock is lost. Cancel safe. `value` describes the holder.
     ///
-    /// Returns `None` if the lock is not free, a compare of `txn` fails, or a request fails. A write with an unknown
-    /// outcome is undone in the background.
-    pub(crate) async fn try_acquire(
+    /// Returns `None` if the name is invalid, the lock is not free, a compare of `txn` fails, or a request fails. A
+    /// write with an unknown outcome is undone in the background.
+    pub async fn try_acquire(
         client: &Client,
-        (name, value, ttl): (&str, Bytes, Duration),
+        name: &str,
+        value: Bytes,
+        ttl: Duration,
         txn: Transaction,
         undo: Vec<Op>,
     ) -> Option<Self> {
+        if !is_valid_name(name) {
+            return None;
+        }
+
         let shared = timeout(client.config().request_timeout, client.shared_leases().get(client, ttl));
         let shared = shared.await.ok()?.ok()?;
         let number = format!("{:x}", shared.uses.fetch_add(1, Ordering::Relaxed));
@@ -145,38 +154,42 @@ impl SharedLeaseLock {
         None
     }
 
-    pub(crate) fn token(&self) -> Token {
+    /// Returns the fencing token, which is the revision of the transaction that acquired the lock.
+    pub fn token(&self) -> Token {
         self.token
     }
 
-    pub(crate) fn kv(&self) -> &Kv {
+    /// Returns the key-value handle whose write session the locks of this lease share.
+    pub fn kv(&self) -> &Kv {
         &self.shared.kv
     }
 
-    pub(crate) fn validity(&self) -> LeaseValidity {
+    /// Returns a handle that reports how long the lock is guaranteed to be held.
+    pub fn validity(&self) -> LeaseValidity {
         let mut validity = self.shared.lease.validity();
         validity.is_key_deleted = self.key_watch.as_ref().map(KeyWatch::is_deleted);
         validity
     }
 
     /// Returns a transaction with a compare that holds only while this lock is held.
-    pub(crate) fn transaction(&self) -> Transaction {
+    pub fn transaction(&self) -> Transaction {
         Transaction::new().when(Compare::Version(KeyRange::One(self.key.clone()), CompareOp::Greater, 0))
     }
 
     /// Makes the release keep what was written with the acquisition.
-    pub(crate) fn keep_write(&mut self) {
+    pub fn keep_write(&mut self) {
         self.undo.iter_mut().for_each(Vec::clear);
     }
 
     /// Returns the operation that releases the lock. Call [`mark_released`](Self::mark_released) once it is committed.
     /// From now on, the deletion of the key does not count as a loss of the lock.
-    pub(crate) fn release_op(&self) -> Op {
+    pub fn release_op(&self) -> Op {
         self.key_watch.iter().for_each(KeyWatch::stop);
         Op::delete(KeyRange::One(self.key.clone()))
     }
 
-    pub(crate) fn mark_released(&mut self) {
+    /// Notes that [`release_op`](Self::release_op) is committed, so that dropping the lock writes nothing.
+    pub fn mark_released(&mut self) {
         self.undo = None;
     }
 
@@ -185,8 +198,12 @@ impl SharedLeaseLock {
         Some(undo.fold(self.transaction().then(self.release_op()), Transaction::then))
     }
 
-    /// Releases the lock. After an error, the release continues in the background.
-    pub(crate) async fn release(mut self) -> Result<(), KvError> {
+    /// Releases the lock.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`KvError`] if the write is rejected or times out. The release then continues in the background.
+    pub async fn release(mut self) -> Result<(), KvError> {
         if let Some(txn) = self.release_txn() {
             self.shared.kv.transact(txn).await?;
             self.mark_released();

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use sequor_capture_state::{CdcState, CdcStatus};
 use sequor_cli_common::{
-    connection,
-    connection::with_client,
+    connection::{self, with_client},
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
     global_flags::{GlobalArgs, OutputFormat},
     process_lifecycle::print_progress,
@@ -16,7 +16,6 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{Client, Lock, LockError};
-use sequor_jobs::{CdcState, CdcStatus};
 use serde_json::json;
 
 use super::{

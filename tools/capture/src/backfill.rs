@@ -16,13 +16,13 @@
 
 use std::{collections::HashMap, time::Duration};
 
+use sequor_capture_state::{BackfillProgress, CdcSchema, CdcTable, LastCapturedTransaction};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, cannot},
     process_lifecycle::print_progress,
     slow_operation_notice::with_progress,
     terminal::humanize::format_count,
 };
-use sequor_jobs::{BackfillProgress, CdcSchema, CdcTable, LastCapturedTransaction};
 use tokio::time::sleep;
 use xxhash_rust::xxh3::Xxh3;
 

@@ -4,7 +4,7 @@
 //! name as an *alias* of the argument, so that the exclusion still applies if the column or the table is dropped and
 //! created again under that name.
 
-use sequor_jobs::{CdcSchema, CdcState, ExclusionAlias};
+use sequor_capture_state::{CdcSchema, CdcState, ExclusionAlias};
 
 use super::catalog::CatalogTable;
 

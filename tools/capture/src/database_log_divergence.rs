@@ -16,12 +16,12 @@
 
 use std::{cmp::Ordering, collections::HashMap};
 
+use sequor_capture_state::{CdcGap, CdcState, CdcTable, LastCapturedTransaction, SourceWalPosition};
 use sequor_cli_common::{
     exit_codes::{CliError, ErrorContext as _},
     terminal::humanize::format_timestamp,
 };
 use sequor_client::{Client, TailRecord, protocol::RecordFilter};
-use sequor_jobs::{CdcGap, CdcState, CdcTable, LastCapturedTransaction, SourceWalPosition};
 
 use super::{
     catalog::Catalog, connection::Connection, database_setup::ReplicationSlot, log_writer::CaptureWriter,

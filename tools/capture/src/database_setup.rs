@@ -3,12 +3,12 @@
 
 use std::{collections::BTreeSet, fmt};
 
+use sequor_capture_state::CdcSource;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     process_lifecycle::print_progress,
     slow_operation_notice::with_progress,
 };
-use sequor_jobs::CdcSource;
 use sequor_postgres::quote_literal;
 
 use super::{

@@ -16,7 +16,7 @@
 //! | `backfill.rs` | backfills the rows that were already in an outbox |
 //! | `run_command.rs`, `admin_commands.rs` | the subcommands `run`, and `check`, `list` and `delete` |
 //!
-//! The cluster-side state of a capture is `sequor_jobs::CdcState`.
+//! The cluster-side state of a capture is `sequor_capture_state::CdcState`.
 
 mod admin_commands;
 mod backfill;
@@ -40,6 +40,7 @@ mod undecodable_wal;
 use std::{ffi::OsStr, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{ArgGroup, Parser, Subcommand, ValueHint, builder::TypedValueParser, error::ErrorKind};
+use sequor_capture_state::{CdcGap, CdcSource};
 use sequor_cli_common::{
     arg_parsing,
     exit_codes::{CliError, CliExitCode, ErrorContext as _, HasExitCode},
@@ -48,7 +49,6 @@ use sequor_cli_common::{
     process_lifecycle::block_on,
 };
 use sequor_client::{Client, Lock};
-use sequor_jobs::{CdcGap, CdcSource};
 use sequor_postgres::url::{ESCAPES, redact};
 use tokio::time::sleep;
 use tracing_subscriber::filter::LevelFilter;

@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeMap, future::pending, mem, slice, sync::Arc};
 
+use sequor_capture_state::{CdcState, CdcTable, SourceWalPosition};
 use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot};
 use sequor_client::{
     AppendError, Lock, Op, Producer, Record, Transaction,
@@ -16,7 +17,6 @@ use sequor_client::{
         stored_batch::TOPIC_PREFIX_BYTES,
     },
 };
-use sequor_jobs::{CdcState, CdcTable, SourceWalPosition};
 use tokio::task::JoinHandle;
 
 use super::{column_exclusion::store_aliases, table_tracker::TableUpdate};

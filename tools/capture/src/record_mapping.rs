@@ -1,8 +1,8 @@
 //! Maps row changes to records. `docs/capture.md` documents the mapping for users.
 
 use bytes::Bytes;
+use sequor_capture_state::{CdcColumn, CdcSchema};
 use sequor_client::Record;
-use sequor_jobs::{CdcColumn, CdcSchema};
 use serde_json::{Map, Value, json};
 
 use super::{

@@ -11,13 +11,13 @@
 
 use std::{collections::HashMap, io::ErrorKind, time::Duration};
 
+use sequor_capture_state::{CdcGap, CdcSchema, CdcSource, CdcTable, LastCapturedTransaction};
 use sequor_cli_common::{
     exit_codes::{CliExitCode, ErrorContext as _, HasExitCode as _},
     process_lifecycle::print_progress,
     terminal::humanize::format_timestamp,
 };
 use sequor_client::{Client, Record, protocol::CdcProgress};
-use sequor_jobs::{CdcGap, CdcSchema, CdcSource, CdcTable, LastCapturedTransaction};
 use tokio::{
     task::yield_now,
     time::{Instant, sleep_until},

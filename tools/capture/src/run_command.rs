@@ -12,9 +12,9 @@ use std::{
     time::Duration,
 };
 
+use sequor_capture_state::{BackfillProgress, CdcGap, CdcSource, CdcState, CdcTable, SourceWalPosition};
 use sequor_cli_common::{
-    connection,
-    connection::with_client,
+    connection::{self, with_client},
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
     global_flags::{GlobalArgs, session_ttl},
     process_lifecycle::print_progress,
@@ -24,7 +24,6 @@ use sequor_client::{
     Client, Lock, Record,
     protocol::{CdcProgress, Revision},
 };
-use sequor_jobs::{BackfillProgress, CdcGap, CdcSource, CdcState, CdcTable, SourceWalPosition};
 use sequor_postgres::quote_literal;
 use tokio::time::{sleep, timeout};
 

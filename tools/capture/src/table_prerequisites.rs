@@ -2,7 +2,7 @@
 //! publishing a table without a replica identity would make the application's own UPDATEs fail. It checks them again
 //! with each heartbeat, because a migration can break them.
 
-use sequor_jobs::CdcSource;
+use sequor_capture_state::CdcSource;
 
 use super::{
     catalog::{Catalog, CatalogTable, TablePart},

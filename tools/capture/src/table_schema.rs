@@ -8,9 +8,9 @@
 //! That rule can misplace a transaction that ran concurrently with the `ALTER TABLE`. Its records then have the other
 //! key, which the preceding `schema` record has announced, and they still have the whole old row.
 
+use sequor_capture_state::{CdcColumn, CdcSchema, CdcState, CdcTable};
 use sequor_cli_common::exit_codes::CliError;
 use sequor_client::Record;
-use sequor_jobs::{CdcColumn, CdcSchema, CdcState, CdcTable};
 use serde_json::{Value, json};
 
 use super::{

@@ -6,12 +6,12 @@
 
 use std::collections::BTreeSet;
 
+use sequor_capture_state::{CdcSchema, CdcStatus};
 use sequor_cli_common::exit_codes::{CliError, CliExitCode};
 use sequor_client::{
     Client, Record,
     protocol::{check_topic_name, limits::TOPIC_NAME_BYTES_MAX},
 };
-use sequor_jobs::{CdcSchema, CdcStatus};
 use serde_json::json;
 use xxhash_rust::xxh3::xxh3_128;
 

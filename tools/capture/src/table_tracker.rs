@@ -9,9 +9,9 @@ use std::{
     time::Duration,
 };
 
+use sequor_capture_state::{CdcSchema, CdcSource, CdcTable};
 use sequor_cli_common::{exit_codes::CliError, process_lifecycle::print_progress};
 use sequor_client::Record;
-use sequor_jobs::{CdcSchema, CdcSource, CdcTable};
 use serde_json::json;
 use tokio::time::sleep;
 

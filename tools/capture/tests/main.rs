@@ -30,8 +30,8 @@ use cluster::wait_for;
 use databases::{NOBODY, find};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use sequor_broker::testing::Cluster;
+use sequor_capture_state::{CdcState, CdcStatus};
 use sequor_client::{Client, Record};
-use sequor_jobs::{CdcState, CdcStatus};
 use tempfile::{NamedTempFile, TempDir};
 use tokio::runtime::Runtime;
 

@@ -1,12 +1,9 @@
 //! Exit codes for the errors of ACLs, locks, consumer groups, id generators, jobs and backups. The exit codes for other
 //! request errors are in `connection.rs`.
 
-use sequor_client::{
-    AclError, ConsumerError, IdAllocationError, LockError, RebootLockError,
-    backup::BackupError,
-    durable_jobs::{RunOnceError, TaskUpdateError},
-};
-use sequor_jobs::{CronExprError, MigratorError, ScheduleError};
+use sequor_client::{AclError, ConsumerError, IdAllocationError, LockError, backup::BackupError};
+use sequor_jobs::{CronExprError, RebootLockError, RunOnceError, ScheduleError, TaskUpdateError};
+use sequor_migrate_state::MigratorError;
 
 use crate::exit_codes::{CliExitCode, HasExitCode};
 

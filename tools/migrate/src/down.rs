@@ -12,7 +12,7 @@ use sequor_cli_common::{
     terminal::buffered_stdout,
 };
 use sequor_client::Client;
-use sequor_jobs::{Migration, MigrationEvent, Migrator, RegisteredDatabase};
+use sequor_migrate_state::{Migration, MigrationEvent, Migrator, RegisteredDatabase};
 
 use crate::{
     database::DatabaseAddress,

@@ -10,7 +10,7 @@ use sequor_cli_common::{
     exit_codes::{CliExitCode, HasExitCode as _},
     process_lifecycle::print_progress,
 };
-use sequor_jobs::{MigrationRunner, Migrator, MigratorError};
+use sequor_migrate_state::{MigrationRunner, Migrator, MigratorError};
 use tokio::time::sleep;
 
 use crate::progress_messages::format_event;

@@ -4,14 +4,13 @@ use std::path::PathBuf;
 
 use clap::ValueHint;
 use sequor_cli_common::{
-    connection,
-    connection::with_client,
+    connection::{self, with_client},
     exit_codes::{CliError, CliExitCode},
     global_flags::GlobalArgs,
     terminal::buffered_stdout,
 };
 use sequor_client::Client;
-use sequor_jobs::{Migration, MigrationScript, Migrator};
+use sequor_migrate_state::{Migration, MigrationScript, Migrator};
 
 use crate::{
     lock_wait::acquire_runner,

@@ -18,7 +18,7 @@ use std::{
 };
 
 use sequor_cli_common::exit_codes::{CliError, CliExitCode};
-use sequor_jobs::MigrationScript;
+use sequor_migrate_state::MigrationScript;
 use unicode_normalization::UnicodeNormalization as _;
 
 /// Whether a file applies or reverts a migration.

@@ -1,8 +1,8 @@
 //! Progress messages for the user.
 
 use sequor_cli_common::terminal::sanitize::sanitize;
-use sequor_client::durable_jobs::JobLedgerEntry;
-use sequor_jobs::MigrationEvent;
+use sequor_jobs::JobLedgerEntry;
+use sequor_migrate_state::MigrationEvent;
 
 /// Formats a migration event for display.
 pub(crate) fn format_event(entry: &JobLedgerEntry<MigrationEvent>) -> String {

@@ -18,7 +18,9 @@ use sequor_cli_common::{
     terminal::buffered_stdout,
 };
 use sequor_client::KvError;
-use sequor_jobs::{Migration, MigrationRunner, MigrationScript, Migrator, MigratorError, RegisteredDatabase};
+use sequor_migrate_state::{
+    Migration, MigrationRunner, MigrationScript, Migrator, MigratorError, RegisteredDatabase,
+};
 
 use crate::{lock_wait::acquire_runner, migration_files, options::MigrationSetArgs, reconcile_with_database};
 

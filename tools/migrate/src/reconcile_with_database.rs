@@ -12,7 +12,7 @@ use sequor_cli_common::{
     process_lifecycle::print_progress,
     slow_operation_notice::with_progress,
 };
-use sequor_jobs::{Migration, MigrationRunner, Migrator, MigratorError, RegisteredDatabase};
+use sequor_migrate_state::{Migration, MigrationRunner, Migrator, MigratorError, RegisteredDatabase};
 
 use crate::{
     database::DatabaseAddress,

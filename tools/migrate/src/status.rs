@@ -11,7 +11,7 @@ use sequor_cli_common::{
         table::{RowStyle, Table},
     },
 };
-use sequor_jobs::Migrator;
+use sequor_migrate_state::Migrator;
 use serde::Serialize;
 
 use crate::{

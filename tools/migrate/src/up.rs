@@ -21,7 +21,7 @@ use sequor_cli_common::{
     terminal::buffered_stdout,
 };
 use sequor_client::{Client, LockError};
-use sequor_jobs::{
+use sequor_migrate_state::{
     Migration, MigrationEvent, MigrationRunner, MigrationScript, Migrator, MigratorError, RegisteredDatabase,
 };
 use tokio::time::sleep;

@@ -12,7 +12,7 @@ const SCRIPTS: [(&str, &str); 3] = [
 
 fn old_version_starts(env: &TestEnv) -> bool {
     env.runtime.block_on(async {
-        let migrator = sequor_jobs::Migrator::new(&env.client().await, "shop");
+        let migrator = sequor_migrate_state::Migrator::new(&env.client().await, "shop");
         let Ok(lease) = migrator.instance(41, TTL).await else { return false };
         lease.revoke().await.is_ok()
     })

@@ -66,8 +66,8 @@ impl TestEnv {
         Client::connect(&self.cluster.client_config()).await.unwrap()
     }
 
-    fn migrator(&self) -> sequor_jobs::Migrator {
-        sequor_jobs::Migrator::new(&self.runtime.block_on(self.client()), "shop")
+    fn migrator(&self) -> sequor_migrate_state::Migrator {
+        sequor_migrate_state::Migrator::new(&self.runtime.block_on(self.client()), "shop")
     }
 
     /// Returns the URL of a database.
@@ -858,7 +858,7 @@ fn script_with_a_minimum_version_waits_for_old_instances_to_exit() {
         TestEnv::new(&[FIRST, ("0002_drop.sql", "-- requires: no instance below 42\nDELETE FROM notes;")]);
     let database = env.database_names()[0].clone();
     let (migrator, ttl) = env.runtime.block_on(async {
-        (sequor_jobs::Migrator::new(&env.client().await, "shop"), std::time::Duration::from_secs(10))
+        (sequor_migrate_state::Migrator::new(&env.client().await, "shop"), std::time::Duration::from_secs(10))
     });
     let old = env.runtime.block_on(migrator.instance(41, ttl)).unwrap();
     let up = env.up(&database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -866,7 +866,7 @@ fn script_with_a_minimum_version_waits_for_old_instances_to_exit() {
         let events = env.runtime.block_on(migrator.events()).unwrap();
         events
             .iter()
-            .any(|noted| matches!(noted.event, sequor_jobs::MigrationEvent::Done { .. }))
+            .any(|noted| matches!(noted.event, sequor_migrate_state::MigrationEvent::Done { .. }))
             .then_some(())
     });
     assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "1", "the old version still runs");
@@ -881,7 +881,7 @@ fn script_with_a_minimum_version_waits_for_old_instances_to_exit() {
     let older = mem::replace(&mut env.cluster, newer);
     assert_eq!(ok(env.up(&database).arg("--from-another-cluster")), "nothing to do\n");
     let rejected = env.runtime.block_on(async {
-        sequor_jobs::Migrator::new(&env.client().await, "shop")
+        sequor_migrate_state::Migrator::new(&env.client().await, "shop")
             .instance(41, ttl)
             .await
             .unwrap_err()

@@ -6,7 +6,7 @@ use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     global_flags::duration,
 };
-use sequor_client::durable_jobs::{DEFAULT_GRACE, RetryPolicy};
+use sequor_jobs::{DEFAULT_GRACE, RetryPolicy};
 use serde::Deserialize;
 
 use super::retry_on::RetryOn;

@@ -33,10 +33,8 @@ use sequor_cli_common::{
         table::{RowStyle, Table},
     },
 };
-use sequor_client::{
-    Client,
-    durable_jobs::{JobLedgerEntry, JobRunHandle, JobRunState, JobRunSummary, StepEvent, purge_runs, runs},
-};
+use sequor_client::Client;
+use sequor_jobs::{JobLedgerEntry, JobRunHandle, JobRunState, JobRunSummary, StepEvent, purge_runs, runs};
 use serde::Serialize;
 
 /// Maximum number of characters of a result that `sequor run why` prints as text.

@@ -23,12 +23,9 @@ use sequor_cli_common::{
         shell_quoting::{quote, quote_word},
     },
 };
-use sequor_client::{
-    LockError,
-    durable_jobs::{
-        CHUNKED_VALUE_BYTES_MAX, JobRunHandle, JobStepRunner, RetryStep, StepEvent, StepState, purge_runs,
-    },
-    protocol::Revision,
+use sequor_client::{LockError, protocol::Revision};
+use sequor_jobs::{
+    CHUNKED_VALUE_BYTES_MAX, JobRunHandle, JobStepRunner, RetryStep, StepEvent, StepState, purge_runs,
 };
 use tempfile::TempDir;
 use tokio::time::{sleep, sleep_until, timeout};

@@ -15,7 +15,7 @@ use sequor_cli_common::{
         table::{RowStyle, Table},
     },
 };
-use sequor_client::{HostIdentity, RebootLock};
+use sequor_jobs::{HostIdentity, JobsExt, RebootLock};
 use serde::Serialize;
 use tokio::time::sleep;
 

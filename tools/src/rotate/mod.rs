@@ -40,10 +40,8 @@ use sequor_cli_common::{
         sanitize::sanitize,
     },
 };
-use sequor_client::{
-    Client,
-    durable_jobs::{JobRunHandle, JobStepRunner, RetryPolicy, StepEvent, StepState, purge_runs, step_state},
-};
+use sequor_client::Client;
+use sequor_jobs::{JobRunHandle, JobStepRunner, RetryPolicy, StepEvent, StepState, purge_runs, step_state};
 use tokio::task::spawn_blocking;
 
 use self::{

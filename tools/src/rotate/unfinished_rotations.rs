@@ -12,10 +12,8 @@ use std::{
 };
 
 use sequor_cli_common::exit_codes::CliError;
-use sequor_client::{
-    Client,
-    durable_jobs::{JobRunHandle, JobRunState, StepState, runs, step_state},
-};
+use sequor_client::Client;
+use sequor_jobs::{JobRunHandle, JobRunState, StepState, runs, step_state};
 
 use super::{
     file_operations::{LogFile, RotateOutcome},

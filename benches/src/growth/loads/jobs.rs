@@ -7,7 +7,7 @@ use std::{
 
 use sequor_cli_common::exit_codes::{CliError, cannot};
 use sequor_client::Client;
-use sequor_jobs::{Schedule, ScheduleClient};
+use sequor_jobs::{JobsExt, Schedule, ScheduleClient};
 use tokio::process::Command;
 
 use super::{MeasuredCluster, PointSettings, VALUE, repeat};

@@ -1,6 +1,6 @@
 //! Applies or reverts a script part by part, resuming where the previous runner stopped.
 
-use sequor_jobs::MigrationScript;
+use sequor_migrate_state::MigrationScript;
 
 use super::{ApplyScriptError, REVERT_PREFIX, ScriptState, TargetDatabase};
 use crate::{

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use sequor_jobs::MigrationScript;
+use sequor_migrate_state::MigrationScript;
 
 use super::TargetDatabase;
 use crate::{database::DatabaseError, migration_files};

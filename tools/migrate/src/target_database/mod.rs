@@ -37,7 +37,7 @@ use sequor_cli_common::{
     terminal::humanize::time,
 };
 use sequor_client::protocol::Token;
-use sequor_jobs::{MigrationRunner, RegisteredDatabase};
+use sequor_migrate_state::{MigrationRunner, RegisteredDatabase};
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
 

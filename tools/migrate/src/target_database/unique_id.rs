@@ -17,7 +17,7 @@
 //! records of the old database.
 
 use sequor_client::protocol::{ClusterId, Token};
-use sequor_jobs::RegisteredDatabase;
+use sequor_migrate_state::RegisteredDatabase;
 use sequor_postgres::quote_literal;
 use xxhash_rust::xxh3::xxh3_64;
 

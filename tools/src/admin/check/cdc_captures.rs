@@ -1,12 +1,12 @@
 //! The capture (CDC) checks of `sequor check`. The database retains WAL for a capture that is not reading, so its disk
 //! fills up.
 
+use sequor_capture_state::{CdcState, CdcStatus};
 use sequor_cli_common::{
     exit_codes::CliError,
     terminal::humanize::{bytes, format_timestamp},
 };
 use sequor_client::Client;
-use sequor_jobs::{CdcState, CdcStatus};
 
 use super::finding::{Finding, Severity};
 
@@ -84,8 +84,8 @@ fn check_capture(CdcStatus { capture, heartbeat, heartbeat_age_s, runner }: &Cdc
 
 #[cfg(test)]
 mod tests {
+    use sequor_capture_state::CdcGap;
     use sequor_client::protocol::CdcProgress;
-    use sequor_jobs::CdcGap;
 
     use super::*;
 

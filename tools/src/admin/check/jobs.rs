@@ -11,11 +11,11 @@ use sequor_cli_common::{
         shell_quoting,
     },
 };
-use sequor_client::{
-    Client,
-    durable_jobs::{JobRunSummary, TaskSummary, runs, unknown_tasks},
+use sequor_client::Client;
+use sequor_jobs::{
+    JobRunSummary, ScheduleClient, ScheduleHealth, ScheduleStatus, ScheduledRunOutcome, TaskSummary, runs,
+    unknown_tasks,
 };
-use sequor_jobs::{ScheduleClient, ScheduleHealth, ScheduleStatus, ScheduledRunOutcome};
 
 use super::finding::{Finding, Severity};
 use crate::job::describe_run;

@@ -13,10 +13,8 @@ use sequor_cli_common::{
         table::{RowStyle, Table},
     },
 };
-use sequor_client::{
-    Client,
-    durable_jobs::{DeletedTasks, TaskResolution, TaskState, TaskSummary, delete_tasks, list_tasks},
-};
+use sequor_client::Client;
+use sequor_jobs::{DeletedTasks, JobsExt, TaskResolution, TaskState, TaskSummary, delete_tasks, list_tasks};
 use serde::Serialize;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -10,9 +10,7 @@ use sequor_cli_common::{
         output_queue::{self, StdStream},
     },
 };
-use sequor_client::durable_jobs::{
-    CheckOutcome, RunOnceAttempt, RunOnceError, TaskAction, TaskResult, WorkOutcome,
-};
+use sequor_jobs::{CheckOutcome, RunOnceAttempt, RunOnceError, TaskAction, TaskResult, WorkOutcome};
 use tokio::{process::ChildStdout, time::sleep};
 
 use super::{CommandArgv, RunOnceArgs, log, output_incomplete_message, replay_output, task_failure};

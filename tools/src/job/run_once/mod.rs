@@ -26,10 +26,8 @@ use sequor_cli_common::{
         sanitize::sanitize,
     },
 };
-use sequor_client::{
-    Client,
-    durable_jobs::{RunOnceBuilder, RunOnceClaimResult, RunOnceError, RunOnceOutput},
-};
+use sequor_client::Client;
+use sequor_jobs::{JobsExt, RunOnceBuilder, RunOnceClaimResult, RunOnceError, RunOnceOutput};
 use tokio::time::sleep;
 
 use self::{admin::ResolutionArg, executor::RunOnceExecutor};

@@ -1,0 +1,137 @@
+//! The event log (ledger) of a job: the ordered, append-only history of its events.
+//!
+//! ```text
+//!   PREFIX TOKEN INDEX -> event        16 and 8 hexadecimal digits; a large event is chunked (`chunked_value.rs`)
+//! ```
+//!
+//! Only the holder of the job's lock writes to the ledger. Fencing tokens increase with each holder and indexes with
+//! each event, so the keys sort chronologically. Events are immutable.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use sequor_client::{
+    KeyRange, KeyValue, Kv, KvError, Lock, LockError, RangeQuery, Transaction,
+    protocol::{Rejection, Revision},
+};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::time::sleep;
+
+use crate::chunked_value;
+
+/// Delay before a failed write is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// An event in a ledger, with its time and revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobLedgerEntry<E> {
+    /// When the event was recorded, in milliseconds since the Unix epoch, by the writer's clock.
+    pub at_ms: i64,
+    /// The revision that recorded the event.
+    pub revision: Revision,
+    /// The recorded event.
+    pub event: E,
+}
+
+/// Appends events to a ledger while a lock is held.
+#[derive(Debug)]
+pub struct JobLedger {
+    prefix: Bytes,
+    next_index: u32,
+}
+
+impl JobLedger {
+    /// Creates a writer for the ledger with this key prefix. Use one writer per lock acquisition.
+    pub fn new(prefix: Bytes) -> Self {
+        Self { prefix, next_index: 0 }
+    }
+
+    /// Appends an event, atomically with the compares and ops that `extend_txn` adds to the transaction. Returns `None`
+    /// on success. If one of those compares fails, nothing is written, and its zero-based index is returned.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LockError::Lost`] if the lock is no longer held; nothing was written. Returns [`LockError::Kv`]
+    /// immediately if an ACL or a storage quota denies the write. Other failures are retried, and returned as
+    /// [`LockError::Kv`] only once the lease may have expired.
+    pub async fn append(
+        &mut self,
+        lock: &Lock,
+        event: &impl Serialize,
+        extend_txn: impl Fn(Transaction) -> Transaction,
+    ) -> Result<Option<u32>, LockError> {
+        let key = format!("{:016x}{:08x}", lock.token().0, self.next_index);
+        let key: Bytes = [&self.prefix[..], key.as_bytes()].concat().into();
+        // The timestamp is informational only.
+        let now_ms = lock.kv().client().wall_clock_ms();
+        let value = postcard::to_stdvec(&(now_ms, event)).expect("an event serializes with postcard");
+        // Compare 0 checks that the lock is held. The response names the first compare that fails.
+        let write = async || {
+            let Some(ops) = chunked_value::put(lock.kv(), &lock.transaction(), &key, &value).await? else {
+                return Ok::<_, KvError>(Some(0));
+            };
+            let txn = ops.into_iter().fold(extend_txn(lock.transaction()), Transaction::then);
+            Ok(lock.kv().transact(txn).await?.failed_compare.map(|failed| failed.compare))
+        };
+        loop {
+            match write().await {
+                Ok(None) => {
+                    self.next_index += 1;
+                    return Ok(None);
+                }
+                Ok(Some(0)) => return Err(LockError::Lost),
+                Ok(Some(compare)) => return Ok(Some(compare - 1)),
+                Err(error) if is_denied(&error) || lock.lease().remaining().is_zero() => {
+                    return Err(error.into());
+                }
+                // Probably a transient connection loss. The write is idempotent.
+                Err(_) => sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+}
+
+/// Returns whether an ACL or a storage quota denied the write, so that retrying cannot help.
+fn is_denied(error: &KvError) -> bool {
+    matches!(
+        error.rejection(),
+        Some(Rejection::PermissionDenied { .. } | Rejection::StorageQuotaExceeded { .. })
+    )
+}
+
+/// Returns the key range of a ledger's events. Event keys continue with hexadecimal digits after `prefix`, so other
+/// keys can share the prefix if they continue with a letter after `f`.
+pub fn keys(prefix: &Bytes) -> KeyRange {
+    KeyRange::between(prefix.clone(), [prefix, &b"g"[..]].concat())
+}
+
+/// Reads the events in a key range, oldest first, each with its key.
+///
+/// # Errors
+///
+/// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
+/// [`KvError::Unreadable`] if an event is incomplete or cannot be decoded.
+pub async fn events<E: DeserializeOwned>(
+    kv: &Kv,
+    keys: KeyRange,
+) -> Result<Vec<(Bytes, JobLedgerEntry<E>)>, KvError> {
+    let all = kv.all(RangeQuery::new(keys)).await?;
+    let decode =
+        |(item, value): (KeyValue, Bytes)| Ok((item.key.clone(), JobLedgerEntry::decode(&item, &value)?));
+    chunked_value::reassemble(all.page.items)?.into_iter().map(decode).collect()
+}
+
+impl<E: DeserializeOwned> JobLedgerEntry<E> {
+    /// Decodes an entry from a key's value.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Unreadable`] if `value` is not a valid event.
+    pub fn decode(item: &KeyValue, value: &[u8]) -> Result<Self, KvError> {
+        match postcard::from_bytes(value) {
+            Ok((at_ms, event)) => Ok(Self { at_ms, revision: item.modified, event }),
+            // An undecodable event is an error, because skipping it could cause a step to run twice.
+            Err(_) => Err(KvError::Unreadable { key: item.key.clone() }),
+        }
+    }
+}

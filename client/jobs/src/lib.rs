@@ -1,0 +1,26 @@
+//! Work that must run once, with a record of each outcome: tasks, multi-step jobs, cron schedules and reboot locks.
+//!
+//! | to | use |
+//! |---|---|
+//! | run a named task once | [`JobsExt::once`] |
+//! | run the steps of a job once each, and resume after a crash | [`JobRunHandle`] |
+//! | run a command once per fire time (feature `cron`, on by default) | [`ScheduleClient`] |
+//! | limit how many hosts reboot at the same time | [`JobsExt::reboot_lock`] |
+//!
+//! Everything is built on the keys, locks and leases of [`sequor_client`]. The brokers know nothing about jobs.
+
+pub mod chunked_value;
+mod client_ext;
+#[cfg(feature = "cron")]
+mod cron;
+mod job;
+pub mod job_event_log;
+mod reboot_lock;
+mod task;
+
+#[cfg(feature = "cron")]
+pub use self::cron::*;
+pub use self::{
+    chunked_value::CHUNKED_VALUE_BYTES_MAX, client_ext::JobsExt, job::*, job_event_log::JobLedgerEntry,
+    reboot_lock::*, task::*,
+};

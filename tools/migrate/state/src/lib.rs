@@ -1,0 +1,417 @@
+//! Schema migrations: scripts that are applied in the same order to all databases, by one runner at a time.
+//!
+//! ```text
+//!   \0migration\0NAME\0cluster          -> the IDs of this cluster and of those that it was restored from
+//!   \0migration\0NAME\0next             -> number of scripts ever published: the next RANK
+//!   \0migration\0NAME\0script\0RANK     -> MigrationScript, in publication order (see `chunked_value.rs`)
+//!   \0migration\0NAME\0database\0ID     -> its last address, and the fencing token of its last runner
+//!   \0migration\0NAME\0place\0ID\0RANK  ->               the script may be partly or fully applied to the database
+//!   \0migration\0NAME\0begun\0RANK\0ID  ->               the script is immutable because of this database
+//!   \0migration\0NAME\0event\0…         -> MigrationEvent (see `job_event_log.rs`)
+//!   \0version\0NAME\0least\0ID\0RANK    -> the minimum application version that works with this database
+//!   \0version\0NAME\0live\0VERSION\0ID  ->               an instance runs this version; attached to its lease
+//!   lock migration/NAME                 held by the runner
+//! ```
+//!
+//! The cluster stores the scripts and their order. Each database is the source of truth for what was applied to it: the
+//! runner records that in the script's own transaction, together with its fencing token, so a superseded runner cannot
+//! commit (Kleppmann, "Designing Data-Intensive Applications", chapter 8).
+//!
+//! | file | contents |
+//! |---|---|
+//! | `script.rs` | scripts and migration events |
+//! | `database_registry.rs` | the registered databases, and the scripts applied to each |
+//! | `runner.rs` | the runner, which holds the migration lock |
+//! | `app_versions.rs` | the application versions that are running, and the minimum version that may start |
+
+mod app_versions;
+mod database_registry;
+mod runner;
+mod script;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use sequor_client::{
+    CallError, Client, Compare, CompareOp, KeyRange, KeyValue, KvError, LockError, Op, RangeQuery,
+    Transaction,
+    protocol::{ClusterId, limits::NAME_BYTES_MAX},
+    reserved_keys::{is_valid_name, reserved_prefix},
+};
+use sequor_jobs::{
+    chunked_value::{self, CHUNKED_VALUE_BYTES_MAX},
+    job_event_log::{self, JobLedger, JobLedgerEntry},
+};
+use thiserror::Error;
+
+pub use self::{
+    database_registry::RegisteredDatabase,
+    runner::MigrationRunner,
+    script::{Migration, MigrationEvent, MigrationScript},
+};
+
+/// An error from publishing, starting or recording migrations.
+#[derive(Clone, Debug, Error)]
+pub enum MigratorError {
+    /// The name of the migration set or of a script is empty, too long, or contains control characters.
+    #[error(
+        "the name of a migration set or script must have 1 to {NAME_BYTES_MAX} bytes and no control characters"
+    )]
+    InvalidName,
+    /// A script was modified after a runner had started to apply it.
+    #[error(
+        "the migration script {} was changed after it had been run in {}",
+        .published.name,
+        .databases.iter().map(RegisteredDatabase::to_string).collect::<Vec<_>>().join(", ")
+    )]
+    Changed {
+        /// The published version of the script.
+        published: Box<MigrationScript>,
+        /// The modified version of the script.
+        changed: Box<MigrationScript>,
+        /// The databases in which the script was run.
+        databases: Vec<RegisteredDatabase>,
+    },
+    /// A script exceeds the size limit.
+    #[error(
+        "the script {script} has {bytes} bytes; the limit is {CHUNKED_VALUE_BYTES_MAX}: split it, or load the \
+         rows in another way"
+    )]
+    TooLong {
+        /// The name of the script.
+        script: String,
+        /// The size of the script in bytes, including its down script.
+        bytes: usize,
+    },
+    /// A running instance of the application is older than the script allows.
+    #[error(
+        "application version {version} is still running, but the script requires all instances to be version \
+         {min_version} or newer"
+    )]
+    OldVersionRunning {
+        /// The oldest running version.
+        version: u64,
+        /// The minimum version that the script allows.
+        min_version: u64,
+    },
+    /// This version of the application is too old to start against the migrated schema.
+    #[error(
+        "application version {version} is too old for the migrated schema; the minimum version is \
+         {min_version}"
+    )]
+    TooOld {
+        /// The version that tried to start.
+        version: u64,
+        /// The minimum version that may start.
+        min_version: u64,
+    },
+    /// Another client published a different version of the script after the caller read it.
+    #[error(
+        "another client published a different version of the migration script after it was read: read the \
+         script again"
+    )]
+    Republished,
+    /// The migration lock was lost, or could not be acquired.
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    /// A request to the cluster failed.
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// Keys could not be read or written.
+    #[error(transparent)]
+    Kv(#[from] KvError),
+}
+
+/// A handle to a named set of migrations, usually those of one application.
+///
+/// ```no_run
+/// use sequor_migrate_state::{RegisteredDatabase, MigrationEvent, Migrator, MigrationScript};
+///
+/// # fn run(sql: &str, token: u64) -> Result<(), std::io::Error> { Ok(()) }
+/// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let migrator = Migrator::new(&client, "shop");
+/// let up = "ALTER TABLE orders ADD COLUMN paid_at timestamptz".to_owned();
+/// migrator.publish(&[MigrationScript { name: "0007_paid_at".into(), up, down: None }]).await?;
+///
+/// let database = RegisteredDatabase { id: 0x5f3a, address: "db/orders".into() }; // store a random ID in the database
+/// let mut runner = migrator.acquire("host-7", std::time::Duration::from_secs(10)).await?;
+/// for migration in migrator.migrations().await? {
+///     let script = migration.script.name.clone();
+///     runner.record_start(&migration, &database, None).await?;
+///     run(&migration.script.up, runner.token().0)?; // in a transaction that checks and stores the fencing token
+///     runner.record(MigrationEvent::Done { script, database: database.to_string(), took_ms: 0 }).await?;
+/// }
+/// runner.release().await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Migrator {
+    client: Client,
+    name: String,
+}
+
+impl Migrator {
+    /// Creates a handle to the migration set `name`. Whitespace around the name is ignored.
+    #[must_use]
+    pub fn new(client: &Client, name: impl Into<String>) -> Self {
+        Self { client: client.clone(), name: name.into().trim_ascii().to_owned() }
+    }
+
+    /// Returns the name of the migration set.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Publishes `scripts` in the given order, after the existing ones, and returns the number added. Identical scripts
+    /// keep their position. A modified script replaces its published version if no runner has started it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`MigratorError::Changed`] if a modified script was already started, and [`MigratorError::TooLong`] if a
+    /// script exceeds the size limit; in both cases the scripts before it are published. Returns
+    /// [`MigratorError::InvalidName`] if a name is invalid.
+    pub async fn publish(&self, scripts: &[MigrationScript]) -> Result<usize, MigratorError> {
+        if !is_valid_name(&self.name) || scripts.iter().any(|script| !is_valid_name(&script.name)) {
+            return Err(MigratorError::InvalidName);
+        }
+        let (kv, mut added) = (self.client.kv(), 0);
+        // Read the script counter before the list of scripts. If the counter is unchanged at commit, the list was
+        // complete.
+        let mut next = self.read_counter(&kv, self.key("next")).await?;
+        let mut published = self.migrations().await?;
+        for script in scripts {
+            let value = postcard::to_stdvec(script).expect("a script is serializable");
+            if value.len() > CHUNKED_VALUE_BYTES_MAX {
+                return Err(MigratorError::TooLong { script: script.name.clone(), bytes: value.len() });
+            }
+            while let Some(ScriptPublishPlan { rank, conditions, increment }) =
+                self.plan_publication(&published, &next, script)
+            {
+                let put = chunked_value::put(&kv, &conditions, &self.script_key(rank), &value).await?;
+                let done = match put {
+                    Some(put) => Some(
+                        kv.transact(put.into_iter().chain(increment).fold(conditions, Transaction::then))
+                            .await?,
+                    ),
+                    None => None,
+                };
+                if let Some(done) = done.filter(|done| done.failed_compare.is_none()) {
+                    let (script, revision) = (script.clone(), done.revision);
+                    let now = Migration { rank, script, revision };
+                    match published.iter_mut().find(|existing| existing.rank == rank) {
+                        Some(existing) => *existing = now,
+                        None => {
+                            let key = KeyRange::One(self.key("next"));
+                            next = (rank + 1, Compare::Modified(key, CompareOp::Equal, revision));
+                            published.push(now);
+                            added += 1;
+                        }
+                    }
+                    break;
+                }
+                // Another client has published a script, or started this one, concurrently.
+                next = self.read_counter(&kv, self.key("next")).await?;
+                published = self.migrations().await?;
+                let existing = published.iter().find(|existing| existing.script.name == script.name);
+                if let Some(existing) =
+                    existing.filter(|existing| existing.script.digest() != script.digest())
+                {
+                    let databases = self.started_in(existing).await?;
+                    if !databases.is_empty() {
+                        let (published, changed) =
+                            (Box::new(existing.script.clone()), Box::new(script.clone()));
+                        return Err(MigratorError::Changed { published, changed, databases });
+                    }
+                }
+            }
+        }
+        Ok(added)
+    }
+
+    /// Plans the write that publishes `script`. Returns `None` if it is already published unchanged.
+    fn plan_publication(
+        &self,
+        published: &[Migration],
+        next: &(u64, Compare),
+        script: &MigrationScript,
+    ) -> Option<ScriptPublishPlan> {
+        let Some(existing) = published.iter().find(|existing| existing.script.name == script.name) else {
+            let (rank, unchanged) = next.clone();
+            let increment = Some(Op::put(self.key("next"), (rank + 1).to_string()));
+            return Some(ScriptPublishPlan {
+                rank,
+                conditions: Transaction::new().when(unchanged),
+                increment,
+            });
+        };
+        if existing.script == *script {
+            return None;
+        }
+        let same = Compare::Modified(
+            KeyRange::One(self.script_key(existing.rank)),
+            CompareOp::Equal,
+            existing.revision,
+        );
+        let mut conditions = Transaction::new().when(same);
+        // The down script may change at any time. The up script may change only if no runner has started it.
+        if existing.script.digest() != script.digest() {
+            conditions = conditions.when(Compare::Version(
+                KeyRange::prefix(self.started_prefix(existing.rank)),
+                CompareOp::Equal,
+                0,
+            ));
+        }
+        Some(ScriptPublishPlan { rank: existing.rank, conditions, increment: None })
+    }
+
+    /// Returns the published scripts in order.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Unreadable`] if a script cannot be
+    /// decoded.
+    pub async fn migrations(&self) -> Result<Vec<Migration>, KvError> {
+        let kv = self.client.kv();
+        let all = kv.all(RangeQuery::new(KeyRange::prefix(self.key("script\0")))).await?;
+        let first = self.key("script\0").len();
+        let migration = |(item, value): (KeyValue, Bytes)| {
+            let rank = item.key.get(first..).and_then(parse_decimal);
+            match (rank, postcard::from_bytes(&value)) {
+                (Some(rank), Ok(script)) => Ok(Migration { rank, script, revision: item.modified }),
+                // Skipping an unreadable script would apply the others out of order.
+                _ => Err(KvError::Unreadable { key: item.key }),
+            }
+        };
+        chunked_value::reassemble(all.page.items)?.into_iter().map(migration).collect()
+    }
+
+    /// Returns all migration events, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError`] if the events cannot be read.
+    pub async fn events(&self) -> Result<Vec<JobLedgerEntry<MigrationEvent>>, KvError> {
+        MigrationEventReader { migrator: self.clone(), next_key: self.key("event\0") }.read().await
+    }
+
+    /// Returns a reader for the events that are recorded from now on.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
+    pub async fn event_reader(&self) -> Result<MigrationEventReader, KvError> {
+        let first = self.key("event\0");
+        let newest = RangeQuery::new(job_event_log::keys(&first)).descending().keys_only().limit(1);
+        let newest = self.client.kv().all(newest).await?.page.items.pop();
+        Ok(MigrationEventReader {
+            migrator: self.clone(),
+            next_key: newest.map_or(first, |item| key_after(&item.key)),
+        })
+    }
+
+    /// Returns the name of the runner that holds the migration lock, if any.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
+    pub async fn runner(&self) -> Result<Option<String>, KvError> {
+        let holders = self.client.holders(&self.lock_name()).await?;
+        Ok(holders.first().map(|holder| String::from_utf8_lossy(&holder.value).into_owned()))
+    }
+
+    /// Returns the number of runners that are waiting for the migration lock.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
+    pub async fn waiter_count(&self) -> Result<usize, KvError> {
+        let all = self.client.lock_entries(&self.lock_name()).await?;
+        Ok(all.iter().filter(|claimant| claimant.token.is_none()).count())
+    }
+
+    /// Waits for the migration lock and returns the runner. Other clients see `runner` as the holder's name. If the
+    /// runner sends no keep-alive for `ttl` (500 ms to one hour), the next waiter takes over.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`MigratorError::Lock`] if the lock cannot be acquired, and [`MigratorError::Kv`] if the list of cluster
+    /// IDs cannot be read or updated.
+    pub async fn acquire(
+        &self,
+        runner: impl Into<String>,
+        ttl: Duration,
+    ) -> Result<MigrationRunner, MigratorError> {
+        let runner = runner.into();
+        let lock = self
+            .client
+            .lock(self.lock_name())
+            .allow_reserved_name()
+            .ttl(ttl)
+            .value(runner.clone())
+            .acquire()
+            .await?;
+        let (own, key) = (self.client.config().cluster, self.key("cluster"));
+        let existing = lock.kv().get(key.clone()).await?.and_then(|found| found.value).unwrap_or_default();
+        let mut earlier_clusters: Vec<_> = existing.as_chunks().0.iter().copied().map(ClusterId).collect();
+        if earlier_clusters.pop_if(|newest| *newest == own).is_none() {
+            lock.kv().put(key, [&existing[..], &own.0].concat()).await?;
+        }
+        let ledger = JobLedger::new(self.key("event\0"));
+        Ok(MigrationRunner { migrator: self.clone(), earlier_clusters, lock, ledger, runner })
+    }
+
+    fn lock_name(&self) -> String {
+        format!("migration/{}", self.name)
+    }
+
+    fn key(&self, rest: &str) -> Bytes {
+        [&reserved_prefix("migration", &self.name)[..], rest.as_bytes()].concat().into()
+    }
+
+    fn script_key(&self, rank: u64) -> Bytes {
+        self.key(&format!("script\0{rank:020}"))
+    }
+}
+
+fn parse_decimal(text: &[u8]) -> Option<u64> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// Returns the first key after `key` and all chunks of its value.
+fn key_after(key: &[u8]) -> Bytes {
+    [key, b"\x01"].concat().into()
+}
+
+/// Reads migration events incrementally: see [`Migrator::event_reader`].
+#[derive(Debug)]
+pub struct MigrationEventReader {
+    migrator: Migrator,
+    next_key: Bytes,
+}
+
+impl MigrationEventReader {
+    /// Returns the events since the previous call, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError`] if the events cannot be read. The next call continues at the same position.
+    pub async fn read(&mut self) -> Result<Vec<JobLedgerEntry<MigrationEvent>>, KvError> {
+        let unread = job_event_log::keys(&self.migrator.key("event\0")).remaining_from(&self.next_key, false);
+        let events = job_event_log::events(&self.migrator.client.kv(), unread).await?;
+        if let Some((key, _)) = events.last() {
+            self.next_key = key_after(key);
+        }
+        Ok(events.into_iter().map(|(_, noted)| noted).collect())
+    }
+}
+
+/// The planned write that publishes one script.
+struct ScriptPublishPlan {
+    rank: u64,
+    /// Compares that succeed unless another client has changed the order or this script.
+    conditions: Transaction,
+    /// The op that increments the script counter, if the script is new.
+    increment: Option<Op>,
+}

@@ -1,0 +1,281 @@
+//! The migration runner. Its writes are fenced: the brokers reject them once another runner holds the lock.
+
+use sequor_client::{
+    CallError, Compare, CompareOp, KeyRange, Lock, LockError, Op, Transaction,
+    protocol::{ClusterId, Token},
+};
+use sequor_jobs::job_event_log::JobLedger;
+
+use super::{Migration, MigrationEvent, Migrator, MigratorError, RegisteredDatabase, key_after};
+
+/// The holder of the migration lock, which records the progress of migrations. Created by [`Migrator::acquire`].
+#[derive(Debug)]
+pub struct MigrationRunner {
+    pub(super) migrator: Migrator,
+    pub(super) earlier_clusters: Vec<ClusterId>,
+    pub(super) lock: Lock,
+    pub(super) ledger: JobLedger,
+    pub(super) runner: String,
+}
+
+impl MigrationRunner {
+    /// Returns the fencing token for the databases to check. It is higher than the token of every earlier runner in the
+    /// same [`MigrationRunner::cluster`].
+    #[must_use]
+    pub fn token(&self) -> Token {
+        self.lock.token()
+    }
+
+    /// Returns the cluster that issued the fencing token. Tokens of different clusters are not comparable.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterId {
+        self.migrator.client.config().cluster
+    }
+
+    /// Returns the clusters from whose backups this cluster was restored. All their runners count as earlier than this
+    /// runner.
+    #[must_use]
+    pub fn earlier_clusters(&self) -> &[ClusterId] {
+        &self.earlier_clusters
+    }
+
+    /// Completes when the lock is lost, after which another runner may take over.
+    pub fn lost(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.lock.lost()
+    }
+
+    /// Records that this runner has taken over `database`, with its address and the fencing token.
+    ///
+    /// # Errors
+    ///
+    /// Fails under the same conditions as [`MigrationRunner::record`].
+    pub async fn register_database(&self, database: &RegisteredDatabase) -> Result<(), MigratorError> {
+        self.write(self.register_op(database)).await
+    }
+
+    fn register_op(&self, database: &RegisteredDatabase) -> Op {
+        let value = postcard::to_stdvec(&(&database.address, self.token().0))
+            .expect("a string and an integer are serializable");
+        Op::put(self.migrator.database_key(database), value)
+    }
+
+    /// Unregisters a database that no longer exists, and records its scripts as reverted, with the given `reason`.
+    /// Returns the scripts that were applied to it.
+    ///
+    /// # Errors
+    ///
+    /// Fails under the same conditions as [`MigrationRunner::record`]. After an error, some scripts may already be
+    /// recorded as reverted.
+    pub async fn unregister_database(
+        &mut self,
+        database: &RegisteredDatabase,
+        reason: &str,
+    ) -> Result<Vec<Migration>, MigratorError> {
+        let (mut applied, ranks) =
+            (self.migrator.migrations().await?, self.migrator.started_ranks(Some(database)).await?);
+        applied.retain(|migration| ranks.contains(&migration.rank));
+        for migration in &applied {
+            self.record_undo(migration, database, reason).await?;
+        }
+        self.write(Op::delete(KeyRange::One(self.migrator.database_key(database)))).await?;
+        Ok(applied)
+    }
+
+    /// Withdraws those of `migrations` that are not started in any database, and returns their names. A withdrawn
+    /// script never runs unless it is published again.
+    ///
+    /// # Errors
+    ///
+    /// Fails under the same conditions as [`MigrationRunner::record`]. After an error, some scripts may already be
+    /// withdrawn.
+    pub async fn withdraw(&self, migrations: &[&Migration]) -> Result<Vec<String>, MigratorError> {
+        let (used, mut withdrawn) = (self.migrator.started_ranks(None).await?, Vec::new());
+        for Migration { rank, script, .. } in migrations.iter().filter(|it| !used.contains(&it.rank)) {
+            let key = self.migrator.script_key(*rank);
+            self.write(Op::delete(KeyRange::between(key.clone(), key_after(&key)))).await?;
+            withdrawn.push(script.name.clone());
+        }
+        Ok(withdrawn)
+    }
+
+    /// Applies one op, provided that this runner still holds the lock.
+    async fn write(&self, op: Op) -> Result<(), MigratorError> {
+        let done = self.lock.kv().transact(self.lock.transaction().then(op)).await?;
+        done.failed_compare.map_or(Ok(()), |_| Err(LockError::Lost.into()))
+    }
+
+    /// Records that a script was started, which makes it immutable. If `min_version` is given, requires that no older
+    /// application version is running, and prevents older versions from starting.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`MigratorError::OldVersionRunning`] if an older version is running, [`MigratorError::Republished`] if
+    /// the script changed after it was read, and [`MigratorError::Lock`] if the lock was lost. Nothing is recorded in
+    /// these cases.
+    pub async fn record_start(
+        &mut self,
+        migration: &Migration,
+        database: &RegisteredDatabase,
+        min_version: Option<u64>,
+    ) -> Result<(), MigratorError> {
+        let migrator = &self.migrator;
+        let same = Compare::Modified(
+            KeyRange::One(migrator.script_key(migration.rank)),
+            CompareOp::Equal,
+            migration.revision,
+        );
+        let start_ops = self.mark_started_ops(migration, database, min_version);
+        let (script, database) = (migration.script.name.clone(), database.to_string());
+        let event = MigrationEvent::Started { script, database, runner: self.runner.clone() };
+        let extend = |note: Transaction| {
+            let no_older_version = min_version.map(|min_version| migrator.no_version_below(min_version));
+            let note = no_older_version.into_iter().fold(note.when(same.clone()), Transaction::when);
+            start_ops.iter().cloned().fold(note, Transaction::then)
+        };
+        match self.ledger.append(&self.lock, &event, extend).await? {
+            None => Ok(()),
+            Some(0) => Err(MigratorError::Republished),
+            Some(_) => {
+                let version = migrator.versions().await?.first().map_or(0, |(version, _)| *version);
+                Err(MigratorError::OldVersionRunning {
+                    version,
+                    min_version: min_version.unwrap_or_default(),
+                })
+            }
+        }
+    }
+
+    /// Returns the ops that mark a script as started in `database`: it becomes immutable, and versions older than
+    /// `min_version` cannot start.
+    fn mark_started_ops(
+        &self,
+        migration: &Migration,
+        database: &RegisteredDatabase,
+        min_version: Option<u64>,
+    ) -> Vec<Op> {
+        let (migrator, rank) = (&self.migrator, migration.rank);
+        let marks = [migrator.applied_key(rank, database), migrator.started_key(rank, database)];
+        let needs = min_version
+            .map(|min_version| Op::put(migrator.min_version_key(rank, database), min_version.to_string()));
+        marks
+            .into_iter()
+            .map(|key| Op::put(key, ""))
+            .chain(needs)
+            .chain([self.register_op(database)])
+            .collect()
+    }
+
+    /// Records that a script failed. If `may_change` is true, a corrected version can be published, unless the script
+    /// is applied to another database.
+    ///
+    /// # Errors
+    ///
+    /// Fails under the same conditions as [`MigrationRunner::record`].
+    pub async fn record_failure(
+        &mut self,
+        migration: &Migration,
+        database: &RegisteredDatabase,
+        reason: String,
+        may_change: bool,
+    ) -> Result<(), MigratorError> {
+        let script = migration.script.name.clone();
+        let event = MigrationEvent::Failed { script, database: database.to_string(), reason };
+        self.record_stop(migration, database, &event, may_change).await
+    }
+
+    /// Records whether an interrupted statement, whose outcome was unknown, turned out to be applied. `may_change` is
+    /// as in [`MigrationRunner::record_failure`].
+    ///
+    /// # Errors
+    ///
+    /// Fails under the same conditions as [`MigrationRunner::record`].
+    pub async fn record_resolution(
+        &mut self,
+        migration: &Migration,
+        database: &RegisteredDatabase,
+        finding: String,
+        may_change: bool,
+    ) -> Result<(), MigratorError> {
+        let script = migration.script.name.clone();
+        let event = MigrationEvent::Resolved { script, database: database.to_string(), finding };
+        self.record_stop(migration, database, &event, may_change).await
+    }
+
+    async fn record_stop(
+        &mut self,
+        migration: &Migration,
+        database: &RegisteredDatabase,
+        event: &MigrationEvent,
+        may_change: bool,
+    ) -> Result<(), MigratorError> {
+        let free = Op::delete(KeyRange::One(self.migrator.started_key(migration.rank, database)));
+        self.record_with(event, may_change.then_some(free).as_slice()).await
+    }
+
+    /// Records that a script was already applied by other means, which makes it immutable. If `min_version` is given,
+    /// older application versions can no longer start.
+    ///
+    /// # Errors
+    ///
+    /// Fails under the same conditions as [`MigrationRunner::record`].
+    pub async fn adopt(
+        &mut self,
+        migration: &Migration,
+        database: &RegisteredDatabase,
+        source: &str,
+        min_version: Option<u64>,
+    ) -> Result<(), MigratorError> {
+        let (script, source) = (migration.script.name.clone(), source.to_owned());
+        let event = MigrationEvent::Adopted { script, database: database.to_string(), source };
+        self.record_with(&event, &self.mark_started_ops(migration, database, min_version)).await
+    }
+
+    /// Records that a script is no longer applied to `database`, and why. The script becomes mutable again unless it is
+    /// applied to another database. The minimum application version falls back to what the remaining applied scripts
+    /// require.
+    ///
+    /// # Errors
+    ///
+    /// Fails under the same conditions as [`MigrationRunner::record`].
+    pub async fn record_undo(
+        &mut self,
+        migration: &Migration,
+        database: &RegisteredDatabase,
+        reason: &str,
+    ) -> Result<(), MigratorError> {
+        let (migrator, rank) = (&self.migrator, migration.rank);
+        let keys = [
+            migrator.applied_key(rank, database),
+            migrator.started_key(rank, database),
+            migrator.min_version_key(rank, database),
+        ];
+        let (script, database) = (migration.script.name.clone(), database.to_string());
+        let event = MigrationEvent::Undone { script, database, reason: reason.to_owned() };
+        self.record_with(&event, &keys.map(|key| Op::delete(KeyRange::One(key)))).await
+    }
+
+    /// Records a migration event.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`MigratorError::Lock`] if the lock was lost, in which case nothing is recorded, or if the write fails.
+    pub async fn record(&mut self, event: MigrationEvent) -> Result<(), MigratorError> {
+        self.record_with(&event, &[]).await
+    }
+
+    async fn record_with(&mut self, event: &MigrationEvent, ops: &[Op]) -> Result<(), MigratorError> {
+        self.ledger
+            .append(&self.lock, event, |note| ops.iter().cloned().fold(note, Transaction::then))
+            .await?;
+        Ok(())
+    }
+
+    /// Releases the migration lock.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CallError`] if the request fails. The lock is then released when its lease expires.
+    pub async fn release(self) -> Result<(), CallError> {
+        self.lock.release().await
+    }
+}
