@@ -10,7 +10,10 @@
 //! by a crashed writer are ignored, and are deleted with the next write of the key.
 
 use bytes::Bytes;
-use sequor_client::{KeyRange, KeyValue, Kv, KvError, Op, Transaction};
+use sequor_client::{
+    KeyRange, KeyValue, Kv, KvError, Op, Transaction,
+    stored::{DecodeError, StoredValue},
+};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -20,20 +23,18 @@ pub const CHUNKED_VALUE_BYTES_MAX: usize = 16 << 20;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The value of a main key or a chunk key.
-#[derive(Serialize, Deserialize)]
-enum StoredValue<'a> {
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ValuePart {
     /// The entire value.
-    Inline(&'a [u8]),
-    /// The digest of a chunked value.
+    Inline(Bytes),
+    /// The XXH3-128 digest of a chunked value.
     Chunked(u128),
     /// One chunk of a value.
-    Chunk(&'a [u8]),
+    Chunk(Bytes),
 }
 
-impl StoredValue<'_> {
-    fn put(&self, key: impl Into<Bytes>) -> Op {
-        Op::put(key, postcard::to_stdvec(self).expect("a value serializes with postcard"))
-    }
+impl StoredValue for ValuePart {
+    const FORMAT: u8 = 1;
 }
 
 /// Returns the key prefix of a value's chunks.
@@ -54,57 +55,56 @@ pub async fn put(
     key: &Bytes,
     value: &[u8],
 ) -> Result<Option<Vec<Op>>, KvError> {
-    let (first, last) = ([key, &b"\0"[..]].concat(), [key, &b"\x01"[..]].concat());
+    let first = [key, &b"\0"[..]].concat();
+    let last = [key, &b"\x01"[..]].concat();
     if value.len() <= CHUNK_BYTES {
+        let inline = ValuePart::Inline(Bytes::copy_from_slice(value));
         return Ok(Some(vec![
             Op::delete(KeyRange::between(first, last)),
-            StoredValue::Inline(value).put(key.clone()),
+            Op::put(key.clone(), inline.encode()),
         ]));
     }
+
     let digest = xxh3_128(value);
     let prefix = chunk_prefix(key, digest);
-    for (number, part) in value.chunks(CHUNK_BYTES).enumerate() {
-        let chunk = [&prefix[..], format!("{number:08x}").as_bytes()].concat();
-        if kv
-            .transact(conditions.clone().then(StoredValue::Chunk(part).put(chunk)))
-            .await?
-            .failed_compare
-            .is_some()
-        {
+    for (number, chunk) in value.chunks(CHUNK_BYTES).enumerate() {
+        let chunk_key = [&prefix[..], format!("{number:08x}").as_bytes()].concat();
+        let put = Op::put(chunk_key, ValuePart::Chunk(Bytes::copy_from_slice(chunk)).encode());
+        if kv.transact(conditions.clone().then(put)).await?.failed_compare.is_some() {
             return Ok(None);
         }
     }
+
     // Delete the chunks of the previous value, and those left by a crashed writer.
     let after = [&prefix[..], b"g"].concat();
     let others = [KeyRange::between(first, prefix), KeyRange::between(after, last)].map(Op::delete);
-    Ok(Some(others.into_iter().chain([StoredValue::Chunked(digest).put(key.clone())]).collect()))
+    Ok(Some(others.into_iter().chain([Op::put(key.clone(), ValuePart::Chunked(digest).encode())]).collect()))
 }
 
 /// Reassembles the values from the keys that a query returned.
 ///
 /// # Errors
 ///
-/// Returns [`KvError::Unreadable`] if a value cannot be decoded, or if its chunks do not match its digest.
+/// Returns [`KvError::Decode`] if a value cannot be decoded, or if its chunks do not match its digest.
 pub fn reassemble(items: Vec<KeyValue>) -> Result<Vec<(KeyValue, Bytes)>, KvError> {
-    let (mut all, mut items) = (Vec::new(), items.into_iter().peekable());
+    let mut all = Vec::new();
+    let mut items = items.into_iter().peekable();
     while let Some(item) = items.next() {
-        let unreadable = || KvError::Unreadable { key: item.key.clone() };
-        let stored = item.value.as_deref().and_then(|value| postcard::from_bytes(value).ok());
-        let value = match stored.ok_or_else(unreadable)? {
-            StoredValue::Inline(value) => Bytes::copy_from_slice(value),
-            StoredValue::Chunk(_) => continue,
-            StoredValue::Chunked(digest) => {
-                let (prefix, mut value) = (chunk_prefix(&item.key, digest), Vec::new());
+        let value = match ValuePart::decode(&item)? {
+            ValuePart::Inline(value) => value,
+            ValuePart::Chunk(_) => continue,
+            ValuePart::Chunked(digest) => {
+                let prefix = chunk_prefix(&item.key, digest);
+                let mut value = Vec::new();
                 while let Some(chunk) = items.next_if(|next| next.key.starts_with(&item.key)) {
-                    if let Some(Ok(StoredValue::Chunk(part))) =
-                        chunk.value.as_deref().map(postcard::from_bytes)
+                    if let ValuePart::Chunk(part) = ValuePart::decode(&chunk)?
                         && chunk.key.starts_with(&prefix)
                     {
-                        value.extend_from_slice(part);
+                        value.extend_from_slice(&part);
                     }
                 }
                 if xxh3_128(&value) != digest {
-                    return Err(unreadable());
+                    return Err(DecodeError::malformed(&item.key).into());
                 }
                 value.into()
             }
@@ -119,8 +119,9 @@ mod tests {
     use super::*;
     use sequor_client::protocol::Revision;
 
-    fn item(key: &str, stored: &StoredValue<'_>) -> KeyValue {
-        let Op::Put { key, value, .. } = stored.put(key.to_owned()) else { panic!("expected a put") };
+    fn item(key: &str, part: &ValuePart) -> KeyValue {
+        let key = key.to_owned().into();
+        let value = part.encode();
         let revision = Revision(1);
         KeyValue { key, value: Some(value), created: revision, modified: revision, version: 1, lease: None }
     }
@@ -134,15 +135,15 @@ mod tests {
         let digest = xxh3_128(b"one two");
         let chunk = |digest: u128, number: u32| format!("a\0{digest:032x}{number:08x}");
         let all = [
-            item("a", &StoredValue::Chunked(digest)),
-            item(&chunk(0, 0), &StoredValue::Chunk(b"of a writer who died")),
-            item(&chunk(digest, 0), &StoredValue::Chunk(b"one ")),
-            item(&chunk(digest, 1), &StoredValue::Chunk(b"two")),
-            item("b", &StoredValue::Inline(b"three")),
+            item("a", &ValuePart::Chunked(digest)),
+            item(&chunk(0, 0), &ValuePart::Chunk("of a writer who died".into())),
+            item(&chunk(digest, 0), &ValuePart::Chunk("one ".into())),
+            item(&chunk(digest, 1), &ValuePart::Chunk("two".into())),
+            item("b", &ValuePart::Inline("three".into())),
         ];
         assert_eq!(read(all.to_vec()).unwrap(), ["one two", "three"]);
         assert_eq!(read(all[1..].to_vec()).unwrap(), ["three"], "the main key is not written yet");
         let incomplete = [&all[..3], &all[4..]].concat();
-        assert!(matches!(read(incomplete), Err(KvError::Unreadable { .. })));
+        assert!(matches!(read(incomplete), Err(KvError::Decode(_))));
     }
 }

@@ -1,7 +1,7 @@
 //! The event log (ledger) of a job: the ordered, append-only history of its events.
 //!
 //! ```text
-//!   PREFIX TOKEN INDEX -> event        16 and 8 hexadecimal digits; a large event is chunked (`chunked_value.rs`)
+//!   PREFIX TOKEN INDEX -> TimedEvent   16 and 8 hexadecimal digits; a large event is chunked (`chunked_value.rs`)
 //! ```
 //!
 //! Only the holder of the job's lock writes to the ledger. Fencing tokens increase with each holder and indexes with
@@ -13,8 +13,9 @@ use bytes::Bytes;
 use sequor_client::{
     KeyRange, KeyValue, Kv, KvError, Lock, LockError, RangeQuery, Transaction,
     protocol::{Rejection, Revision},
+    stored::{DecodeError, StoredValue},
 };
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::chunked_value;
@@ -31,6 +32,19 @@ pub struct JobLedgerEntry<E> {
     pub revision: Revision,
     /// The recorded event.
     pub event: E,
+}
+
+/// The stored form of a [`JobLedgerEntry`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimedEvent {
+    /// When the event was recorded, in milliseconds since the Unix epoch, by the writer's clock.
+    pub at_ms: i64,
+    /// The encoded event, which has a format version of its own.
+    pub event: Bytes,
+}
+
+impl StoredValue for TimedEvent {
+    const FORMAT: u8 = 1;
 }
 
 /// Appends events to a ledger while a lock is held.
@@ -57,14 +71,14 @@ impl JobLedger {
     pub async fn append(
         &mut self,
         lock: &Lock,
-        event: &impl Serialize,
+        event: &impl StoredValue,
         extend_txn: impl Fn(Transaction) -> Transaction,
     ) -> Result<Option<u32>, LockError> {
         let key = format!("{:016x}{:08x}", lock.token().0, self.next_index);
         let key: Bytes = [&self.prefix[..], key.as_bytes()].concat().into();
         // The timestamp is informational only.
         let now_ms = lock.kv().client().wall_clock_ms();
-        let value = postcard::to_stdvec(&(now_ms, event)).expect("an event serializes with postcard");
+        let value = TimedEvent { at_ms: now_ms, event: event.encode() }.encode();
         // Compare 0 checks that the lock is held. The response names the first compare that fails.
         let write = async || {
             let Some(ops) = chunked_value::put(lock.kv(), &lock.transaction(), &key, &value).await? else {
@@ -110,8 +124,8 @@ pub fn keys(prefix: &Bytes) -> KeyRange {
 /// # Errors
 ///
 /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
-/// [`KvError::Unreadable`] if an event is incomplete or cannot be decoded.
-pub async fn events<E: DeserializeOwned>(
+/// [`KvError::Decode`] if an event is incomplete or cannot be decoded.
+pub async fn events<E: StoredValue>(
     kv: &Kv,
     keys: KeyRange,
 ) -> Result<Vec<(Bytes, JobLedgerEntry<E>)>, KvError> {
@@ -121,17 +135,15 @@ pub async fn events<E: DeserializeOwned>(
     chunked_value::reassemble(all.page.items)?.into_iter().map(decode).collect()
 }
 
-impl<E: DeserializeOwned> JobLedgerEntry<E> {
+impl<E: StoredValue> JobLedgerEntry<E> {
     /// Decodes an entry from a key's value.
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Unreadable`] if `value` is not a valid event.
+    /// Returns [`KvError::Decode`] if `value` is not a valid event.
     pub fn decode(item: &KeyValue, value: &[u8]) -> Result<Self, KvError> {
-        match postcard::from_bytes(value) {
-            Ok((at_ms, event)) => Ok(Self { at_ms, revision: item.modified, event }),
-            // An undecodable event is an error, because skipping it could cause a step to run twice.
-            Err(_) => Err(KvError::Unreadable { key: item.key.clone() }),
-        }
+        let name_key = |kind| DecodeError { key: item.key.clone(), kind };
+        let TimedEvent { at_ms, event } = TimedEvent::from_bytes(value).map_err(name_key)?;
+        Ok(Self { at_ms, revision: item.modified, event: E::from_bytes(&event).map_err(name_key)? })
     }
 }

@@ -24,6 +24,7 @@ use sequor_client::{
     CallError, CasResult, Client, KeyRange, KeyValue, KvError, Lock, LockError, Op, RangeQuery, Transaction,
     protocol::{InvalidRequestPart, Rejection, Revision, Token},
     reserved_keys::{is_valid_name, reserved_prefix},
+    stored::StoredValue,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -77,6 +78,10 @@ pub enum StepEvent {
         /// The worker or operator that reset the step.
         source: String,
     },
+}
+
+impl StoredValue for StepEvent {
+    const FORMAT: u8 = 1;
 }
 
 impl StepEvent {
@@ -209,8 +214,8 @@ impl JobRunHandle {
             },
             other => other,
         };
-        let value = postcard::to_stdvec(&(self.client.wall_clock_ms(), short))
-            .expect("an event serializes with postcard");
+        let value =
+            job_event_log::TimedEvent { at_ms: self.client.wall_clock_ms(), event: short.encode() }.encode();
         Op::put(self.last_event_key(&format!("{:032x}", xxh3_128(event.step().as_bytes()))), value)
     }
 

@@ -1,6 +1,6 @@
 //! Migration scripts and migration events.
 
-use sequor_client::protocol::Revision;
+use sequor_client::{protocol::Revision, stored::StoredValue};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -120,4 +120,8 @@ mod tests {
         assert_eq!(digest("SELECT 1;\nSELECT 2;"), digest("SELECT 1; \r\nSELECT 2;\r\n\r\n"));
         assert_ne!(digest("SELECT 1;"), digest("SELECT  1;"));
     }
+}
+
+impl StoredValue for MigrationEvent {
+    const FORMAT: u8 = 1;
 }
