@@ -352,8 +352,7 @@ fn a_session_belongs_to_the_certificate_that_opened_it() {
         assert!(is_rejected(&Some(cluster.call_as(other, request.clone()))), "{}", request.name());
         assert!(!is_rejected(&Some(cluster.call_as(one, request))));
     }
-    // All clients of one gateway may renew the sessions that it has opened, because readers extend the life of a
-    // stream.
+    // All clients of one gateway may renew the sessions that it has opened, because etcd's leases have no owner.
     let [one, other] =
         ["billing", "shipping"].map(|name| cluster.core(1).register_client("admin", Some(name)).unwrap());
     let shared = match cluster.call_as(one, session(6)) {

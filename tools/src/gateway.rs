@@ -27,7 +27,7 @@ use crate::{command_line::external_subcommands::ExternalSubcommand, supervisor::
 pub(crate) const GATEWAY: ExternalSubcommand = ExternalSubcommand {
     program: "sequor-gateway",
     source: "tools/gateway",
-    purpose: "serves streams over HTTP, the etcd API, Kafka's protocol and the web UI",
+    purpose: "serves topics over HTTP, the etcd API, Kafka's protocol and the web UI",
 };
 
 /// The default listen address, and the environment variable that overrides it.
@@ -52,13 +52,13 @@ This command runs the program sequor-gateway. Install it with `cargo install --l
 
 Examples:
   sequor gateway --help
-  sequor gateway                                      streams at 127.0.0.1:4437/v1/stream/NAME";
+  sequor gateway                                      topics at 127.0.0.1:4437/v1/log/TOPIC";
 
 /// The gateway process of a development cluster. It exits with this process.
 #[derive(Debug)]
 pub(crate) struct DevGateway {
     command: Vec<OsString>,
-    /// The gateway's listen addresses. The first is meant for HTTP streams and the last for etcd clients, but each
+    /// The gateway's listen addresses. The first is meant for HTTP clients and the last for etcd clients, but each
     /// serves both.
     addresses: Vec<String>,
     /// The address for Kafka clients, if the gateway serves them.

@@ -1,8 +1,8 @@
 //! A load generator for Durable Streams servers: measures append throughput, and the delivery latency to live readers.
 //!
 //! ```text
-//!   load http://127.0.0.1:4437 [--in-flight 256] [--seconds 10] [--streams 1] [--bytes 100] [--tokens FILE]
-//!   load http://127.0.0.1:4437 --readers 1000 [--messages 50] [--tokens FILE]
+//!   load http://127.0.0.1:4437/v1/log [--in-flight 256] [--seconds 10] [--topics 1] [--bytes 100] [--tokens FILE]
+//!   load http://127.0.0.1:4437/v1/log --readers 1000 [--messages 50] [--tokens FILE]
 //! ```
 //!
 //! Each connection is a producer that sends one message per request, with its sequence number, and waits for the
@@ -34,6 +34,8 @@ type BoxResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 #[derive(Clone, Debug)]
 struct Server {
     host: String,
+    /// The path that the names of the topics are appended to.
+    base_path: String,
     /// The bearer tokens to send. Empty if the server requires no token.
     tokens: Arc<[String]>,
 }
@@ -63,11 +65,14 @@ impl Server {
     }
 
     async fn create(&self, path: &str) -> BoxResult<()> {
-        match self.open(0).await?.send("PUT", path, TYPE, "").await? {
-            201 => Ok(()),
+        let mut connection = self.open(0).await?;
+        // Other servers need this request. sequor rejects it, and creates a topic with the first append.
+        connection.send("PUT", path, TYPE, "").await?;
+        match connection.send("POST", path, TYPE, "0").await? {
+200 | 204 => Ok(()),
             status => Err(format!(
                 "creating {path} failed with status {status}: a gateway with bearer tokens needs --tokens FILE, \
-                 and the ACL rule `write stream:load*` for each name in that file"
+                 and the ACL rules `append topic:load*, read topic:load*, append producer:load*` for each name in it"
             )
             .into()),
         }
@@ -121,7 +126,7 @@ fn flag(name: &str, default: u64) -> BoxResult<u64> {
     option(name).map_or(Ok(default), |value| number(&value, &format!("a number for --{name}")))
 }
 
-const TYPE: &str = "content-type: text/plain\r\n";
+const TYPE: &str = "content-type: application/json\r\n";
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -138,15 +143,17 @@ async fn main() -> ExitCode {
 }
 
 async fn run() -> BoxResult<String> {
-    let url = env::args().nth(1).filter(|url| url.starts_with("http://"));
-    let url = url.ok_or("the first argument must be the server's address, such as http://127.0.0.1:4437")?;
-    let host = url.trim_start_matches("http://").trim_end_matches('/').to_owned();
+    let url = env::args().nth(1).unwrap_or_default();
+    let parts = url.strip_prefix("http://").and_then(|rest| rest.split_at_checked(rest.find('/')?));
+    let (host, base_path) =
+        parts.ok_or("the first argument must be a URL such as http://127.0.0.1:4437/v1/log")?;
     let lines = match option("tokens") {
         Some(path) => fs::read_to_string(&path).map_err(|error| format!("cannot read {path}: {error}"))?,
         None => String::new(),
     };
     let tokens = lines.lines().filter_map(|line| line.split_whitespace().nth(1)).map(str::to_owned);
-    let (server, run) = (Server { host, tokens: tokens.collect() }, std::process::id());
+    let server = Server { host: host.into(), base_path: base_path.into(), tokens: tokens.collect() };
+    let run = std::process::id();
     match flag("readers", 0)? {
         0 => write(&server, run).await,
         readers => read(&server, run, readers, flag("messages", 50)?).await,
@@ -155,25 +162,27 @@ async fn run() -> BoxResult<String> {
 
 /// Measures append throughput and latency.
 async fn write(server: &Server, run: u32) -> BoxResult<String> {
-    let (in_flight, streams) = (flag("in-flight", 256)?, flag("streams", 1)?.max(1));
+    let base_path = &server.base_path;
+    let (in_flight, topics) = (flag("in-flight", 256)?, flag("topics", 1)?.max(1));
     let (time, bytes) = (Duration::from_secs(flag("seconds", 10)?), flag("bytes", 100)? as usize);
-    for stream in 0..streams {
-        server.create(&format!("/v1/stream/load-{run}-{stream}")).await?;
+    for topic in 0..topics {
+        server.create(&format!("{base_path}/load-{run}-{topic}")).await?;
     }
     let barrier = Arc::new(Barrier::new(in_flight as usize));
     let mut producers = JoinSet::new();
     for id in 0..in_flight {
         let (mut connection, barrier) = (server.open(id).await?, Arc::clone(&barrier));
+        let path = format!("{base_path}/load-{run}-{}", id % topics);
         producers.spawn(async move {
-            let path = format!("/v1/stream/load-{run}-{}", id % streams);
             barrier.wait().await;
             let (start, mut latencies) = (Instant::now(), Vec::new());
             for number in 0.. {
-                let body = format!("{id} {number} {}", "x".repeat(bytes));
-                let headers =
-                    format!("{TYPE}producer-id: p{id}\r\nproducer-epoch: 0\r\nproducer-seq: {number}\r\n");
+                let body = format!("\"{number:0digits$}\"", digits = bytes.saturating_sub(2));
+                let headers = format!(
+                    "{TYPE}producer-id: load-{run}-{id}\r\nproducer-epoch: 0\r\nproducer-seq: {number}\r\n"
+                );
                 let sent = Instant::now();
-                let status = connection.send("POST", &path, &headers, &body[..bytes]).await?;
+                let status = connection.send("POST", &path, &headers, &body).await?;
                 if status != 200 {
                     return Err(
                         format!("message {number} of producer {id} failed with status {status}").into()
@@ -199,7 +208,8 @@ async fn write(server: &Server, run: u32) -> BoxResult<String> {
 
 /// Measures how long it takes until all live readers have received a message.
 async fn read(server: &Server, run: u32, readers: u64, messages: u64) -> BoxResult<String> {
-    let path = format!("/v1/stream/load-read-{run}");
+    let base_path = &server.base_path;
+    let path = format!("{base_path}/load-read-{run}");
     server.create(&path).await?;
     let (sender, mut receiver) = mpsc::unbounded_channel();
     for id in 0..readers {
@@ -228,7 +238,7 @@ async fn read(server: &Server, run: u32, readers: u64, messages: u64) -> BoxResu
     let mut latencies = Vec::new();
     for number in 0..messages {
         let start = Instant::now();
-        writer.send("POST", &path, TYPE, &format!("message {number}")).await?;
+        writer.send("POST", &path, TYPE, &format!("\"message {number}\"")).await?;
         let mut left = readers;
         while left > 0 {
             left -= u64::from(receiver.recv().await.ok_or(closed)?);

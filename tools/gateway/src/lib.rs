@@ -1,23 +1,22 @@
-//! `sequor gateway`: exactly-once streams over HTTP, for programs in any language. The gateway implements the open
-//! *Durable Streams* protocol, and stores the streams as keys in the cluster. It also serves etcd's API and Kafka's
-//! protocol. It is a separate binary, so that brokers need neither HTTP nor gRPC.
+//! `sequor gateway` serves the log over HTTP, etcd's API, Kafka's protocol and the web UI. It is a separate binary, so
+//! that brokers need neither HTTP nor gRPC.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `server/` | the HTTP server: listeners, limits, authentication and request dispatch |
-//! | `streams/` | the Durable Streams protocol: storage, appends, reads, lifecycle and subscriptions |
-//! | `log/` | the log itself as a stream, and the producers that append to it |
+//! | `server/` | listeners, authentication, users and limits. It is the only module that a protocol imports |
+//! | `dispatch.rs` | selects the protocol of each HTTP request |
+//! | `log/` | the log and its topics over HTTP |
 //! | `etcd/` | etcd's API |
 //! | `kafka/` | Kafka's protocol |
 //! | `web_ui/` | the web UI |
 //!
 //! A gateway is stateless. Any number of gateways can run, and any of them can crash at any time.
 
+mod dispatch;
 mod etcd;
 mod kafka;
 mod log;
 mod server;
-mod streams;
 mod web_ui;
 
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
@@ -39,19 +38,19 @@ use sequor_client::{
 use server::{
     Protocol,
     auth::Authenticator,
-    dispatch::Dispatcher,
-    per_principal_clients::PerPrincipal,
+    state::GatewayState,
     tls::{ReloadingAcceptor, TlsPaths},
     watch_limit::WATCHES_MAX,
 };
-use streams::{routes::GatewayState, write::writer::StreamWriters};
 use tokio::runtime;
 use tracing_subscriber::filter::LevelFilter;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
+    dispatch::Dispatcher,
+    etcd::EtcdApi,
     kafka::{AdvertisedAddress, KafkaServer},
-    streams::StreamStore,
+    log::LogApi,
     web_ui::WebUi,
 };
 
@@ -60,20 +59,19 @@ use crate::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 const EXAMPLES: &str = "\
-Streams are at http://ADDRESS/v1/stream/NAME, and etcd clients use the same ADDRESS. Gateways are stateless, so any \
+Topics are at http://ADDRESS/v1/log/TOPIC, and etcd clients use the same ADDRESS. Gateways are stateless, so any \
 number of them can serve one cluster. `sequor dev` starts one automatically. The web UI is at http://ADDRESS/.
 
 Examples:
   sequor gateway
-  curl -X PUT  localhost:4437/v1/stream/orders -H 'content-type: application/json'
-  curl -X POST localhost:4437/v1/stream/orders -H 'content-type: application/json' -d '{\"id\":1}' \\
+  curl -X POST localhost:4437/v1/log/orders -H 'content-type: application/json' -d '{\"id\":1}' \\
        -H 'producer-id: shop' -H 'producer-epoch: 0' -H 'producer-seq: 0'
-  curl 'localhost:4437/v1/stream/orders?offset=-1&live=sse'
+  curl 'localhost:4437/v1/log/orders?offset=-1&live=sse'
   etcdctl --endpoints 127.0.0.1:4437 put config/mode fast
   sequor gateway --kafka-listen 127.0.0.1:9092
   sequor gateway --listen 0.0.0.0:4437 --tls-cert gateway.pem --tls-key gateway.key --bearer-tokens tokens.txt";
 
-/// Exactly-once streams over HTTP, etcd's API and Kafka's protocol, for programs in any language.
+/// Serve topics over HTTP, Kafka's protocol, etcd's API and the web UI.
 #[derive(Debug, Parser)]
 #[command(name = "sequor gateway", bin_name = "sequor gateway", version, after_help = EXAMPLES, max_term_width = 110)]
 struct Cli {
@@ -117,13 +115,13 @@ struct Cli {
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     bearer_tokens: Option<PathBuf>,
 
-    /// How long a long-poll waits for the next message.
+    /// How long a long-poll waits for the next record.
     #[arg(long, value_name = "TIME", default_value = "20s", value_parser = duration)]
     long_poll: Duration,
 
-    /// Maximum number of watches per user, at most 15000. Lock and election waiters, observers and streams with live
-    /// readers count as watches, too. Requests beyond the limit are rejected. Kafka's consumers may follow as many
-    /// topics, and poll the others.
+    /// Maximum number of watches per user, at most 15000. Lock and election waiters, observers and topics with live
+    /// HTTP readers count as watches, too. Requests beyond the limit are rejected. Kafka's consumers may follow as
+    /// many topics, and poll the others.
     #[arg(long, value_name = "N", default_value_t = WATCHES_MAX)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(WATCHES_MAX)))]
     max_watches: u16,
@@ -209,13 +207,14 @@ async fn run(cli: Cli) -> Result<(), CliError> {
             })?),
             None => None,
         };
-    let (mut listeners, mut addresses) = (Vec::new(), Vec::new());
+    let mut http_listeners = Vec::new();
+    let mut addresses = Vec::new();
     for address in &cli.listen {
         let (listener, address) = server::listen(*address).await.context(|| {
             format!("cannot listen on {address}: choose another address with --listen. Note that `sequor dev` also \
                  runs a gateway")
         })?;
-        listeners.push((listener, Protocol::Http));
+        http_listeners.push(listener);
         addresses.push(address);
     }
     let (first, last) = (addresses[0], addresses[addresses.len() - 1]);
@@ -224,41 +223,34 @@ async fn run(cli: Cli) -> Result<(), CliError> {
         _ = stop.next() => return Ok(()),
         connected = connect(&config) => connected?,
     };
+
+    let mut listeners = Vec::new();
     let mut kafka = None;
     if let Some((listener, address)) = kafka_listener {
         let default = || advertised_host(address).parse().expect("it has a host and a port");
         let advertised = cli.kafka_advertise.unwrap_or_else(default);
         let server =
             KafkaServer::start(&config, auth.clone(), advertised.clone(), timeline, cli.max_watches).await?;
-        listeners.push((listener, Protocol::Kafka(Arc::clone(kafka.insert(server)))));
+        listeners.push((listener, Arc::clone(kafka.insert(server)) as Arc<dyn Protocol>));
         buffered_stdout::notice("sequor gateway", &format!("Kafka clients connect to {advertised}"));
     }
-    let (streams, writers) =
-        (StreamStore::new(client.clone(), timeline, cli.max_watches, None), StreamWriters::default());
-    let allows_remote = auth.is_required();
-    tokio::spawn(streams::subscriptions::run_notifier(streams.clone(), writers.clone(), allows_remote));
-    tokio::spawn(streams::lifecycle::expiry::run_cleanup(streams.clone()));
-    let (long_poll, is_secure, body_memory) =
-        (cli.long_poll, tls.is_some(), streams::body_memory_budget(false));
+
     let url = cli.advertise.unwrap_or_else(|| format!("{scheme}://{}", advertised_host(last)));
-    let member = etcd::GatewayMember::join(client.clone(), timeline, url.clone()).await;
-    let gateway = GatewayState {
-        streams_by_principal: Arc::new(PerPrincipal::new(config)),
-        writers,
-        streams,
-        long_poll_timeout: long_poll,
-        body_memory,
-        is_secure,
-        allows_remote,
-    };
-    let dispatcher = Dispatcher::new(auth, gateway, member, WebUi::new(cli.dev));
-    buffered_stdout::notice("sequor gateway", &format!("streams are at {scheme}://{first}/v1/stream/NAME"));
+    let dispatcher: Arc<dyn Protocol> = Arc::new(Dispatcher {
+        gateway: GatewayState::new(auth, client.clone(), cli.max_watches),
+        etcd: EtcdApi::start(client.clone(), timeline, url.clone()).await,
+        log: LogApi::new(timeline, cli.long_poll),
+        ui: WebUi::new(cli.dev, tls.is_some()),
+    });
+    listeners.extend(http_listeners.into_iter().map(|listener| (listener, Arc::clone(&dispatcher))));
+
+    buffered_stdout::notice("sequor gateway", &format!("topics are at {scheme}://{first}/v1/log/TOPIC"));
     buffered_stdout::notice("sequor gateway", &format!("serving etcd's API at {url}"));
     buffered_stdout::notice(
         "sequor gateway",
         &format!("the web UI is at {scheme}://{}/", advertised_host(first)),
     );
-    server::serve(listeners, dispatcher, tls, stop.next()).await;
+    server::serve(listeners, tls, stop.next()).await;
     if let Some(kafka) = kafka {
         kafka.close().await;
     }
@@ -271,7 +263,7 @@ async fn connect(config: &Config) -> Result<(Client, u64), CliError> {
     let client = Client::connect(config).await?;
     // A stale read suffices: every broker knows the timeline, and any client may read it.
     let Timeline(timeline) = client.read(ListMembersRequest, ReadConsistency::Stale).await?.genesis.timeline;
-    Ok((client, xxh3_64(&timeline) % streams::offset::OFFSET_PART_LIMIT))
+    Ok((client, xxh3_64(&timeline)))
 }
 
 #[cfg(test)]

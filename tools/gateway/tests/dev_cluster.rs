@@ -44,7 +44,7 @@ fn dev_prints_the_gateway_url_and_restarts_a_killed_gateway() {
     let was_back = is_back();
     assert!(dev(here, gateway, &["--stop"]).status.success());
     assert!(
-        String::from_utf8_lossy(&started.stderr).contains(&format!("http://{gateway}/v1/stream/")),
+        String::from_utf8_lossy(&started.stderr).contains(&format!("http://{gateway}/v1/log/")),
         "{started:?}"
     );
     assert!(first.is_some() && was_back);

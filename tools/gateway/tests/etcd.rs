@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::{
     access_control::start_with_tokens,
-    gateway_harness::{Gateway, Http, producer_append, read_until},
+    gateway_harness::{Gateway, Http, create_topic, producer_append, read_until},
 };
 
 /// A client of etcd's JSON API.
@@ -355,14 +355,14 @@ async fn watch_limit_rejects_only_requests_that_need_a_new_watch() {
     let gateway = Gateway::start_with(&cluster, &["--max-watches", "2"]);
     let (etcd, http) = (Etcd::at(&gateway), Http::new());
     let url = |path: &str| format!("{}/v1/{path}", gateway.url);
-    let live = |name: &str, kind: &str| Request::get(url(&format!("stream/{name}?offset=now&live={kind}")));
-    http.create(&url("stream/followed")).await;
-    http.create(&url("stream/other")).await;
+    let live = |name: &str, kind: &str| Request::get(url(&format!("log/{name}?offset=now&live={kind}")));
+    create_topic(&cluster, "followed").await;
+    create_topic(&cluster, "other").await;
     let mut watch = etcd.watch(prefix_request("l", json!({}))).await;
     assert_eq!(watch.next().await["created"], true);
     let first_reader = http.open(live("followed", "sse"), "").await.unwrap();
 
-    // A free lock needs no watch, and all readers of a stream share one.
+    // A free lock needs no watch, and all readers of a topic share one.
     let lock = json!({ "name": bytes("l") });
     etcd.call("lock/lock", lock.clone()).await.unwrap();
     let mut second_reader = http.open(live("followed", "sse"), "").await.unwrap().into_body();
@@ -383,8 +383,8 @@ async fn watch_limit_rejects_only_requests_that_need_a_new_watch() {
     let queue = watch.events(5).await;
     assert_eq!(queue.iter().filter(|event| event.ends_with("DELETE")).count(), 2, "rejected waiters leave");
 
-    for path in ["stream/followed", "log"] {
-        assert_eq!(http.send(producer_append(&url(path), "p", 0, 0), "\"news\"").await.status, 200);
+    assert_eq!(http.send(producer_append(&url("log/followed"), "p", 0, 0), "\"news\"").await.status, 200);
+    for path in ["log/followed", "log"] {
         assert_eq!(http.read(&url(path)).await, ["news"]);
     }
     read_until(&mut second_reader, "news").await;

@@ -5,7 +5,6 @@ use std::{
     time::Duration,
 };
 
-use axum::http::Request;
 use sequor_broker::testing::Cluster;
 use tokio::time::sleep;
 
@@ -47,26 +46,21 @@ pub(crate) fn assert_exactly_once(all: &[serde_json::Value], sent: impl Iterator
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_gateways_write_to_one_stream_concurrently() {
+async fn two_gateways_write_to_one_topic_concurrently() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateways = [Gateway::start(&cluster), Gateway::start(&cluster)];
-    let urls: Vec<_> = gateways.iter().map(|gateway| format!("{}/v1/stream/orders", gateway.url)).collect();
+    let urls: Vec<_> = gateways.iter().map(|gateway| format!("{}/v1/log/orders", gateway.url)).collect();
     let http = Http::new();
-    http.create(&urls[0]).await;
-    // Enough messages to trigger a producer summary and to fill a block of digests.
     let producers = (0..8).map(|id| tokio::spawn(produce(http.clone(), urls.clone(), format!("p{id}"), 150)));
     for producer in producers.collect::<Vec<_>>() {
         producer.await.unwrap();
     }
     assert_exactly_once(&http.read(&urls[1]).await, (0..8).map(|id| (id, 150)));
 
-    let condition = Request::post(&urls[0]).header("if-match", "\"1\"");
-    assert_eq!(http.send(condition, "0").await.status, 400, "If-Match is not supported on writes");
-
-    // A gateway that has never seen the stream recognizes each sequence number and the body that was sent with it.
+    // A gateway that has never seen the producer recognizes its last 16 requests and their bodies.
     let third = Gateway::start(&cluster);
-    let url = format!("{}/v1/stream/orders", third.url);
-    for number in [0, 1, 100, 127, 128, 149] {
+    let url = format!("{}/v1/log/orders", third.url);
+    for number in [134, 143, 144, 149] {
         let body = format!(r#"{{"producer":"p3","number":{number}}}"#);
         let duplicate = http.send(producer_append(&url, "p3", 0, number), &body).await;
         assert_eq!(
@@ -81,6 +75,7 @@ async fn two_gateways_write_to_one_stream_concurrently() {
     let numbers = (gap.header("producer-expected-seq"), gap.header("producer-received-seq"));
     assert_eq!((gap.status.as_u16(), numbers), (409, (Some("150"), Some("151"))));
     // A new epoch restarts at sequence number 0, and fences the old epoch.
+    assert_eq!(http.send(producer_append(&url, "p3", 1, 1), "1").await.status, 400);
     assert_eq!(http.send(producer_append(&url, "p3", 1, 0), "1").await.status, 200);
     assert_eq!(http.send(producer_append(&urls[0], "p3", 0, 150), "1").await.status, 403);
     cluster.stop().await.unwrap();
@@ -90,9 +85,8 @@ async fn two_gateways_write_to_one_stream_concurrently() {
 async fn messages_are_stored_once_when_leaders_and_gateways_are_killed() {
     let cluster = Cluster::start(3).await.unwrap();
     let (mut first, second) = (Gateway::start(&cluster), Gateway::start(&cluster));
-    let url = |gateway: &Gateway| format!("{}/v1/stream/orders", gateway.url);
+    let url = |gateway: &Gateway| format!("{}/v1/log/orders", gateway.url);
     let (http, urls) = (Http::new(), vec![url(&first), url(&second)]);
-    http.create(&urls[0]).await;
     let logs: Vec<_> = [&first, &second].map(|gateway| format!("{}/v1/log", gateway.url)).into();
     let spawn_producer = |id: usize| {
         let urls = if id.is_multiple_of(2) { &urls } else { &logs };
@@ -111,9 +105,8 @@ async fn messages_are_stored_once_when_leaders_and_gateways_are_killed() {
     for producer in producers {
         producer.await.unwrap();
     }
-    let of = |first: usize| (first..8).step_by(2).map(|id| (id, 300));
-    assert_exactly_once(&http.read(&urls[1]).await, of(0));
-    assert_exactly_once(&http.read(&logs[1]).await, of(1));
+    assert_exactly_once(&http.read(&urls[1]).await, (0..8).step_by(2).map(|id| (id, 300)));
+    assert_exactly_once(&http.read(&logs[1]).await, (0..8).map(|id| (id, 300)));
     cluster.stop().await.unwrap();
 }
 
@@ -122,8 +115,7 @@ async fn messages_are_stored_once_when_leaders_and_gateways_are_killed() {
 async fn an_append_waits_for_a_leader() {
     let cluster = Cluster::start(3).await.unwrap();
     let gateway = Gateway::start(&cluster);
-    let (http, url) = (Http::new(), format!("{}/v1/stream/orders", gateway.url));
-    http.create(&url).await;
+    let (http, url) = (Http::new(), format!("{}/v1/log/orders", gateway.url));
     for number in 0..3 {
         let leader = cluster.leader().await.unwrap();
         cluster.kill(leader).await.unwrap();

@@ -17,6 +17,7 @@ use hyper_util::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 use sequor_broker::testing::Cluster;
+use sequor_client::protocol::TopicRetention;
 use tokio::time::timeout;
 
 /// An address with port 0, so that the OS chooses a free port.
@@ -71,7 +72,7 @@ impl Gateway {
             if let Some((_, address)) = line.split_once("Kafka clients connect to ") {
                 kafka_address = Some(address.to_owned());
             }
-            let url = line.split("streams are at ").nth(1)?.strip_suffix("/v1/stream/NAME")?.to_owned();
+            let url = line.split("topics are at ").nth(1)?.strip_suffix("/v1/log/TOPIC")?.to_owned();
             Some(url)
         });
         let url = ready.expect("the gateway prints its URL");
@@ -139,13 +140,7 @@ impl Http {
         timeout(TIMEOUT, self.0.request(request)).await.expect("the gateway responds in time").ok()
     }
 
-    /// Creates a stream whose messages are JSON.
-    pub(crate) async fn create(&self, url: &str) {
-        let created = self.send(put(url).header("content-type", "application/json"), "").await;
-        assert_eq!(created.status, 201, "{created:?}");
-    }
-
-    /// Reads all messages of a stream.
+    /// Reads all messages of the log or a topic.
     pub(crate) async fn read(&self, url: &str) -> Vec<serde_json::Value> {
         let (mut all, mut offset) = (Vec::new(), "-1".to_owned());
         loop {
@@ -160,17 +155,19 @@ impl Http {
     }
 }
 
-pub(crate) fn put(url: &str) -> Builder {
-    Request::put(url)
+pub(crate) async fn create_topic(cluster: &Cluster, name: &str) {
+    let client = sequor_client::Client::connect(&cluster.client_config()).await.unwrap();
+    client.create_topic(name, TopicRetention::default()).await.unwrap();
+}
+
+/// Builds an append request without a producer.
+pub(crate) fn post(url: &str) -> Builder {
+    Request::post(url).header("content-type", "application/json")
 }
 
 /// Builds an append request with the headers of an idempotent producer.
 pub(crate) fn producer_append(url: &str, producer: &str, epoch: u64, sequence: u64) -> Builder {
-    Request::post(url)
-        .header("content-type", "application/json")
-        .header("producer-id", producer)
-        .header("producer-epoch", epoch)
-        .header("producer-seq", sequence)
+    post(url).header("producer-id", producer).header("producer-epoch", epoch).header("producer-seq", sequence)
 }
 
 /// Reads events until `text` appears. Returns everything that was read.

@@ -1,5 +1,5 @@
-//! Integration tests that run gateways as processes next to a cluster, and kill gateways and brokers. Protocol
-//! conformance is tested separately, by `tools/gateway/suite`.
+//! Integration tests that run gateways as processes next to a cluster, and kill gateways and brokers. The official
+//! HTTP clients run in `tools/gateway/clients`.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -15,10 +15,10 @@ mod gateway_harness;
 mod health;
 mod kafka;
 mod log_endpoint;
+mod log_reads;
 mod nginx_proxy;
 mod overload;
 mod restore_from_backup;
-mod stream_lifecycle;
 mod tls;
 mod topics;
 mod web_ui;

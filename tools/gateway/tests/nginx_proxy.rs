@@ -1,4 +1,4 @@
-//! Tests the nginx configuration from `docs/streams.md`, verbatim, in front of two gateways that get killed.
+//! Tests the nginx configuration from `docs/http.md`, verbatim, in front of two gateways that get killed.
 
 use std::{
     env, fs,
@@ -20,7 +20,7 @@ use tokio::{net::TcpStream, task::JoinHandle, time::sleep};
 
 use crate::{
     exactly_once::assert_exactly_once,
-    gateway_harness::{Gateway, Http, producer_append, read_until},
+    gateway_harness::{Gateway, Http, create_topic, producer_append, read_until},
 };
 
 /// The polling interval and the timeout for waiting on a condition.
@@ -35,7 +35,7 @@ struct Nginx(Child);
 impl Nginx {
     /// Starts nginx with the documented configuration, with its addresses replaced by `addresses`.
     async fn start(program: &Path, dir: &Path, addresses: &[SocketAddr]) -> Self {
-        let page = include_str!("../../../docs/streams.md");
+        let page = include_str!("../../../docs/http.md");
         let lines = page.split("```nginx\n").nth(1).unwrap().split("```").next().unwrap();
         let lines = DOCUMENTED.iter().zip(addresses).fold(lines.to_owned(), |lines, (documented, actual)| {
             assert!(lines.contains(documented), "{documented} is not in the documented configuration");
@@ -81,7 +81,7 @@ fn find_nginx() -> Option<PathBuf> {
         // Write to stderr directly, because the output of `eprintln` is shown only if the test fails.
         let _ = writeln!(
             std::io::stderr(),
-            "nginx is not installed: the configuration in docs/streams.md is not tested"
+            "nginx is not installed: the configuration in docs/http.md is not tested"
         );
     }
     found
@@ -94,8 +94,8 @@ async fn nginx_retries_requests_that_a_killed_gateway_did_not_respond_to() {
     let addresses = free_addresses(3).unwrap();
     let mut gateways: Vec<_> = addresses[1..].iter().map(|at| Gateway::start_at(&cluster, *at)).collect();
     let _nginx = Nginx::start(&program, dir.path(), &addresses).await;
-    let (http, url) = (Http::new(), format!("http://{}/v1/stream/orders", addresses[0]));
-    http.create(&url).await;
+    let (http, url) = (Http::new(), format!("http://{}/v1/log/orders", addresses[0]));
+    create_topic(&cluster, "orders").await;
 
     // Like the official producers, these producers never retry.
     let stop = Arc::new(AtomicBool::new(false));

@@ -32,9 +32,8 @@ fn leadership(cluster: &Cluster) -> BTreeMap<BrokerId, (u64, Option<BrokerId>)> 
 async fn frozen_gateway_blocks_no_other_and_resumes_correctly() {
     let cluster = Cluster::start(3).await.unwrap();
     let (frozen, other) = (Gateway::start(&cluster), Gateway::start(&cluster));
-    let url = |gateway: &Gateway| format!("{}/v1/stream/orders", gateway.url);
+    let url = |gateway: &Gateway| format!("{}/v1/log/orders", gateway.url);
     let (http, frozen_url, url) = (Http::new(), url(&frozen), url(&other));
-    http.create(&frozen_url).await;
     assert_eq!(http.send(producer_append(&frozen_url, "a", 0, 0), "0").await.status, 200);
     let live = http.open(Request::get(format!("{frozen_url}?offset=-1&live=sse")), "").await;
     let mut reader = live.unwrap().into_body();
@@ -69,7 +68,7 @@ async fn open_stalled_connection(address: &str, number: usize) -> Option<TcpStre
     let mut socket = TcpStream::connect(address).await.ok()?;
     let begin = match number % 4 {
         0 => String::new(),
-        1 => format!("GET /v1/stream/a HTTP/1.1\r\nhost: localhost\r\nx: {}", "x".repeat(1000)),
+        1 => format!("GET /v1/log/a HTTP/1.1\r\nhost: localhost\r\nx: {}", "x".repeat(1000)),
         2 => post(1 << 20),
         _ => post(1 << 40),
     };
@@ -79,7 +78,7 @@ async fn open_stalled_connection(address: &str, number: usize) -> Option<TcpStre
 
 fn post(length: u64) -> String {
     format!(
-        "POST /v1/stream/a HTTP/1.1\r\nhost: localhost\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\n\r\nx"
+        "POST /v1/log/a HTTP/1.1\r\nhost: localhost\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\n\r\nx"
     )
 }
 
@@ -97,8 +96,7 @@ async fn raw_exchange(address: &str, request: &str) -> String {
 async fn flooded_gateway_rejects_connections_while_others_keep_serving() {
     let cluster = Cluster::start(3).await.unwrap();
     let (flooded, other) = (Gateway::start_with_files(&cluster, FILES), Gateway::start(&cluster));
-    let (http, url) = (Http::new(), format!("{}/v1/stream/a", other.url));
-    http.create(&url).await;
+    let (http, url) = (Http::new(), format!("{}/v1/log/a", other.url));
     let address = flooded.url.strip_prefix("http://").unwrap();
     let too_long = format!("GET / HTTP/1.1\r\nhost: localhost\r\nx: {}", "x".repeat(100 << 10));
     assert!(raw_exchange(address, &too_long).await.starts_with("HTTP/1.1 431 "));
@@ -125,7 +123,7 @@ async fn flooded_gateway_rejects_connections_while_others_keep_serving() {
 
     drop(flood);
     // The gateway accepts connections again as soon as it notices that the old ones are closed.
-    let url = format!("{}/v1/stream/a", flooded.url);
+    let url = format!("{}/v1/log/a", flooded.url);
     let served = async {
         while http.try_send(producer_append(&url, "b", 0, 100), "1").await.is_none_or(|it| it.status == 503) {
         }

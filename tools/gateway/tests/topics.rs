@@ -1,15 +1,11 @@
 //! Topics over HTTP (`/v1/log/NAME`).
 
-use axum::http::{Request, request::Builder};
+use axum::http::Request;
 use futures_util::future::join_all;
 use sequor_broker::testing::Cluster;
-use sequor_client::{Client, KeyRange, RangeQuery};
+use sequor_client::Client;
 
-use crate::gateway_harness::{Gateway, Http, producer_append, read_to_end, read_until};
-
-fn post(url: &str) -> Builder {
-    Request::post(url).header("content-type", "application/json")
-}
+use crate::gateway_harness::{Gateway, Http, post, producer_append, read_to_end, read_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_appends_and_retries_through_two_gateways_are_stored_once() {
@@ -36,9 +32,6 @@ async fn concurrent_appends_and_retries_through_two_gateways_are_stored_once() {
     let mut read: Vec<_> = http.read(&urls[0]).await.iter().map(|value| value.as_u64().unwrap()).collect();
     read[..300].sort_unstable();
     assert!(read.into_iter().eq(0..end));
-    let client = Client::connect(&cluster.client_config()).await.unwrap();
-    let keys = client.kv().all(RangeQuery::new(KeyRange::prefix("streams/data/"))).await.unwrap();
-    assert!(keys.page.items.is_empty(), "the gateways store no sequence numbers");
     cluster.stop().await.unwrap();
 }
 

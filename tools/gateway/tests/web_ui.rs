@@ -74,7 +74,7 @@ async fn web_ui_shows_only_what_the_users_current_acl_allows() {
 
     let rules = ["read state", "read log", "read keys:"].map(|rule| rule.parse().unwrap());
     admin.allow("ops", &rules).await.unwrap();
-    admin.allow("shop", &["read stream:a".parse().unwrap()]).await.unwrap();
+    admin.allow("shop", &["read topic:a".parse().unwrap()]).await.unwrap();
     admin.kv().put("secret", "value").await.unwrap();
     let _held = admin.lock("secret").acquire().await.unwrap();
     admin.producer("orders").open().await.unwrap().append(Record::new("secret")).await.unwrap();
@@ -146,11 +146,11 @@ async fn web_ui_shows_the_latest_records_and_a_filter_finds_older_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn web_ui_lists_the_gateways_own_keys_only_under_their_prefix() {
+async fn web_ui_lists_the_keys_with_a_prefix() {
     let cluster = Cluster::start(1).await.unwrap();
     let (gateway, http) = (Gateway::start(&cluster), Http::new());
     let kv = Client::connect(&cluster.client_config()).await.unwrap().kv();
-    for key in ["a", "streams", "streams/x/1", "streams0", "z"] {
+    for key in ["a", "b/1", "b0"] {
         kv.put(key, "").await.unwrap();
     }
     let keys = async |prefix: &str| -> Vec<_> {
@@ -158,9 +158,8 @@ async fn web_ui_lists_the_gateways_own_keys_only_under_their_prefix() {
         let rows = LiveFeed::open(&http, request).await.until("/keys/rows", |_| true).await;
         rows.as_array().unwrap().iter().map(|row| row["key"].clone()).collect()
     };
-    assert_eq!(keys("").await, ["a", "streams", "streams0", "z"]);
-    assert_eq!(keys("str").await, ["streams", "streams0"]);
-    assert_eq!(keys("streams/x").await, ["streams/x/1"]);
+    assert_eq!(keys("").await, ["a", "b/1", "b0"]);
+    assert_eq!(keys("b/").await, ["b/1"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -248,7 +248,7 @@ pub(crate) enum Command {
     /// Copy the changes of a PostgreSQL database into the log exactly once (CDC).
     #[command(disable_help_flag = true, after_help = migrate_and_capture_launcher::CAPTURE_HELP)]
     Capture(ExternalSubcommandArgs),
-    /// Serve HTTP streams, the etcd API and the web UI.
+    /// Serve HTTP, Kafka and etcd clients, and the web UI.
     #[command(disable_help_flag = true, after_help = gateway::HELP)]
     Gateway(ExternalSubcommandArgs),
     /// Run an application and register its version, for migrations to check.

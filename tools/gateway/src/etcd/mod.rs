@@ -41,20 +41,18 @@ use sequor_client::{Client, Kv, protocol::Revision};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-pub(crate) use self::cluster::GatewayMember;
 use self::{
+    cluster::GatewayMember,
     codec::{EtcdMessage, EtcdMessageStream, WireEncoding},
     errors::{Result, StatusResultExt as _, error, invalid, leader_lost, no_leader, unsupported},
     messages::{AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, Empty, Header},
     range_counts::RangeCounts,
     watch::SharedWatches,
 };
-use crate::{
-    server::{
-        auth::{Authenticator, ConnectionAuth},
-        watch_limit::WatchLimit,
-    },
-    streams::routes::GatewayState,
+use crate::server::{
+    auth::{Authenticator, ConnectionAuth},
+    state::{GatewayState, PerUser},
+    watch_limit::WatchLimit,
 };
 
 /// The etcd version that the gateway reports. Clients parse it as three numbers.
@@ -100,6 +98,20 @@ const PATHS: &[(&str, &str)] = &[
     ("auth/", "Auth/"),
 ];
 
+/// The state that all etcd calls of a gateway share.
+#[derive(Debug)]
+pub(crate) struct EtcdApi {
+    member: Arc<GatewayMember>,
+    users: PerUser<EtcdUserState>,
+}
+
+impl EtcdApi {
+    /// Registers this gateway as the etcd member at `url`.
+    pub(crate) async fn start(client: Client, timeline: u64, url: String) -> Self {
+        Self { member: GatewayMember::join(client, timeline, url).await, users: PerUser::default() }
+    }
+}
+
 /// The etcd API endpoint that a request is addressed to.
 #[derive(Clone, Debug)]
 pub(crate) struct EtcdCall(Endpoint);
@@ -117,8 +129,7 @@ impl EtcdCall {
     pub(crate) fn from_request(request: &Request) -> Option<Self> {
         let path = request.uri().path();
         let kind = request.headers().get(header::CONTENT_TYPE).map_or(&[][..], |kind| kind.as_bytes());
-        // A request to a Durable Streams stream (`/v1/…`) can have any content type, including gRPC's, so check the
-        // path too.
+        // gRPC reports errors with status 200, which a writer to `/v1/log` would take for success.
         if kind.starts_with(b"application/grpc") && !path.starts_with("/v1/") {
             let name = path.rsplit('.').next().unwrap_or_default();
             return Some(Self(Endpoint::Method(WireEncoding::Grpc, name.to_owned())));
@@ -133,12 +144,12 @@ impl EtcdCall {
 
     pub(crate) async fn handle(
         self,
-        auth: &Authenticator,
         gateway: &GatewayState,
-        member: &Arc<GatewayMember>,
+        api: &EtcdApi,
         peer: &ConnectionAuth,
         mut request: Request,
     ) -> Response {
+        let auth = &gateway.auth;
         // Skip the browser checks for gRPC: browsers cannot send it, and gRPC clients use arbitrary host names.
         let is_grpc = matches!(self.0, Endpoint::Method(WireEncoding::Grpc, _));
         if !is_grpc && let Err(rejection) = auth.check_origin(&mut request) {
@@ -146,9 +157,13 @@ impl EtcdCall {
         }
         let needs_leader =
             ["hasleader", "grpc-metadata-hasleader"].iter().any(|name| request.headers().contains_key(*name));
-        let (kv, watches) = (gateway.streams.kv().clone(), gateway.streams.shared.watches.clone());
-        let user = Arc::clone(&gateway.streams.shared.etcd);
-        let own = CallContext { kv, watches, user, member: Arc::clone(member), needs_leader };
+        let own = CallContext {
+            kv: gateway.own_user.kv.clone(),
+            watches: gateway.own_user.watches.clone(),
+            user: api.users.get(&gateway.own_user),
+            member: Arc::clone(&api.member),
+            needs_leader,
+        };
         let Endpoint::Method(encoding, name) = self.0 else {
             return Box::pin(cluster::serve_http_endpoint(own, request.uri())).await;
         };
@@ -162,7 +177,7 @@ impl EtcdCall {
                 let (auth, peer) = (auth.clone(), peer.clone());
                 Box::pin(encoding.unary(request, |message| authenticate(own, auth, peer, message))).await
             }
-            name => match caller_context(own, auth, gateway, peer, request.headers()).await {
+            name => match caller_context(own, gateway, api, peer, request.headers()).await {
                 Ok(ctx) => {
                     peer.mark_authenticated();
                     AuthenticatedCall { ctx, encoding, request }.dispatch(name, auth.is_required()).await
@@ -177,11 +192,12 @@ impl EtcdCall {
 /// the gateway's own permissions.
 async fn caller_context(
     own: CallContext,
-    auth: &Authenticator,
     gateway: &GatewayState,
+    api: &EtcdApi,
     peer: &ConnectionAuth,
     headers: &HeaderMap,
 ) -> Result<CallContext> {
+    let auth = &gateway.auth;
     if !auth.is_required() {
         return Ok(own);
     }
@@ -192,9 +208,8 @@ async fn caller_context(
             .ok_or_else(|| error(Code::Unauthenticated, "invalid auth token"))?,
         None => peer.certified_user(headers).ok_or_else(|| invalid("user name is empty"))?,
     };
-    let streams = Box::pin(gateway.for_caller(&caller)).await.map_err(|_| no_leader())?.streams;
-    let (watches, user) = (streams.shared.watches.clone(), Arc::clone(&streams.shared.etcd));
-    Ok(CallContext { kv: streams.kv().clone(), watches, user, ..own })
+    let user = Box::pin(gateway.user(Some(caller))).await.map_err(|_| no_leader())?;
+    Ok(CallContext { kv: user.kv.clone(), watches: user.watches.clone(), user: api.users.get(&user), ..own })
 }
 
 /// Implements `Auth/Authenticate`. A user is an entry in the gateway's bearer token file, and its password is its
@@ -217,7 +232,7 @@ async fn authenticate(
 
 /// The state that the etcd calls of one user share.
 #[derive(Debug, Default)]
-pub(crate) struct EtcdUserState {
+struct EtcdUserState {
     /// The latest revision that the gateway has reported to the user or read for the user's watches.
     known_revision: AtomicU64,
     shared_watches: SharedWatches,

@@ -87,7 +87,7 @@ pub(super) struct Connection {
 type QueuedRequest<'a> = (PendingResponse<'a>, SemaphorePermit<'a>, OwnedSemaphorePermit);
 
 /// Serves a Kafka client until its connection ends. `certified` is the principal of its certificate.
-pub(crate) async fn serve_connection(
+pub(super) async fn serve_connection(
     server: Arc<KafkaServer>,
     socket: impl AsyncRead + AsyncWrite + Send + Unpin,
     host: IpAddr,

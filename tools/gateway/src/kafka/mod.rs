@@ -29,14 +29,14 @@ mod wire;
 
 use std::{sync::Arc, time::Duration};
 
-pub(crate) use connection::serve_connection;
+use futures_util::future::BoxFuture;
 pub(crate) use gateways::AdvertisedAddress;
 use gateways::Gateways;
 use groups::coordinator::Coordinator;
 use sequor_client::{Client, Config, ConnectError};
 use user::Users;
 
-use crate::server::auth::Authenticator;
+use crate::server::{Connection, Protocol, auth::Authenticator};
 
 /// Timeout of a request to the brokers. Some clients give up after 10 s, and reconnecting costs others up to 30 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -81,5 +81,21 @@ impl KafkaServer {
     /// Ends this gateway's registration, so that the others take over at once.
     pub(crate) async fn close(&self) {
         self.users.gateway.client.clone().close_without_flush().await;
+    }
+}
+
+impl Protocol for KafkaServer {
+    fn serve(
+        self: Arc<Self>,
+        Connection { socket, peer, certified, stopping }: Connection,
+    ) -> BoxFuture<'static, ()> {
+        // A Kafka client never closes its connection unprompted, so a shutdown does not wait for it.
+        drop(stopping);
+        Box::pin(connection::serve_connection(self, socket, peer.ip(), certified))
+    }
+
+    /// Kafka's protocol has no such response. Its clients reconnect with backoff.
+    fn overload_response(&self, _limit: usize) -> Option<String> {
+        None
     }
 }

@@ -13,10 +13,9 @@ use sequor_client::{
 use tokio::sync::Semaphore;
 
 use super::error::{KafkaError, Result};
-use crate::{
-    log::anonymous_sessions::SessionPool,
-    server::{error_response::error_chain, per_principal_clients::PerPrincipal, watch_limit::WatchLimit},
-    streams::BODIES_KIB_PER_USER,
+use crate::server::{
+    anonymous_sessions::SessionPool, error_response::error_chain, per_principal_clients::PerPrincipal,
+    request_body::BODIES_KIB_PER_USER, watch_limit::WatchLimit,
 };
 
 /// Maximum number of large requests that are received concurrently for one user.

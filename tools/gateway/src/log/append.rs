@@ -1,106 +1,121 @@
-//! Converts an HTTP request to one batch, and appends it to the log or a topic.
+//! Converts a `POST` to one batch, and appends it to the log or a topic.
 
-use std::sync::Arc;
-
+use axum::{
+    body::Body,
+    http::{HeaderMap, StatusCode},
+    response::Response,
+};
 use bytes::Bytes;
 use sequor_client::{
     Record,
-    protocol::{Token, batch::BatchBuilder},
+    protocol::{AppendResponse, batch::BatchBuilder},
 };
 use serde_json::value::RawValue;
 
-use super::{JSON, log_producer};
-use crate::{
-    server::error_response::{HttpError, error_chain},
-    streams::{
-        StreamStore,
-        offset::StreamOffset,
-        storage::{message_chunk::PART_BYTES_MAX, metadata::is_json},
-        stream_name::StreamName,
-        write::append::{AppendRequest, AppendResult, StreamAppendAck},
-    },
+use super::{
+    NEXT_OFFSET, RequestContext,
+    offset::{HttpOffset, generation},
+    producer,
+    record_keys::RecordKeySource,
+    request_headers::RequestHeaders,
+};
+use crate::server::{
+    error_response::{HttpError, error_chain},
+    response::ResponseBuilder,
 };
 
-impl StreamStore {
-    /// Appends the records of one request atomically. `keys` has a key for each record, or is empty.
-    ///
-    /// # Errors
-    /// Fails if the records were rejected, or if the outcome is unknown.
-    pub(crate) async fn append_to_log(
-        &self,
-        name: &StreamName,
-        append: &AppendRequest,
-        keys: &[Bytes],
-        tokens: &[Token],
-    ) -> AppendResult {
-        check(append, keys)?;
-        let client = &self.shared.client;
-        let batch = build_batch(name.topic(), &append.data, keys, client.wall_clock_ms())?;
-        let (written, producer) = match &append.producer_seq {
-            None => (
-                self.shared
-                    .log_sessions
-                    .append(client, batch, tokens)
-                    .await
-                    .map_err(HttpError::from_call_error)?,
-                None,
-            ),
-            Some(request) => {
-                let _turn = self.shared.log_order.wait_for_turn(request).await;
-                let (written, last) = log_producer::append(client, request, &batch, tokens).await?;
-                (written, Some((request.epoch, last)))
-            }
-        };
-        let topic = match name.topic() {
-            // The records are stored, so a failed lookup must not make the client retry. It gets an offset that no
-            // read accepts instead.
-            Some(topic) => client.bounds(Some(topic)).await.ok().and_then(|bounds| bounds.topic_id),
-            None => None,
-        };
-        let position = written.topic_offset.unwrap_or(written.first).0 + append.count;
-        let next_offset = StreamOffset { position, generation: self.generation(topic) };
-        Ok(StreamAppendAck { next_offset, is_closed: false, is_duplicate: written.duplicate, producer })
-    }
+/// Appends the records of a request atomically. The status is 200 for new records of a producer, and otherwise 204.
+///
+/// # Errors
+/// Fails if the request is invalid, if the brokers reject the records, or if the outcome is unknown.
+pub(super) async fn post(
+    context: &RequestContext,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<Response, HttpError> {
+    let RequestContext { user, state, .. } = context;
+    let (body, _permits) = user.body_memory.read_body(headers, body).await?;
+    let keys = RecordKeySource::from_headers(headers)?;
+    let headers = RequestHeaders(headers);
+    headers.require_json()?;
+    let tokens = headers.fencing_tokens()?;
+    let batch = build_batch(context, &body, keys.as_ref())?;
+
+    let mut response = ResponseBuilder::new(StatusCode::NO_CONTENT);
+    let written = if let Some(request) = headers.producer()? {
+        let _turn = state.request_order.wait_for_turn(&request).await;
+        let (written, last_sequence) = producer::append(&user.client, &request, &batch, &tokens).await?;
+        response =
+            response.with_header("producer-epoch", request.epoch).with_header("producer-seq", last_sequence);
+        if !written.duplicate {
+            response.status = StatusCode::OK;
+        }
+        written
+    } else {
+        state.sessions.append(&user.client, batch, &tokens).await.map_err(HttpError::from_call_error)?
+    };
+
+    Ok(response.with_header(NEXT_OFFSET, offset_after(context, &written).await).build(Body::empty()))
 }
 
-/// Rejects a request that is too large, or that needs a feature that only streams have.
-fn check(append: &AppendRequest, keys: &[Bytes]) -> Result<(), HttpError> {
-    if append.closes {
-        return Err(HttpError::new(405, "the log cannot be closed"));
-    }
-    if append.seq.is_some() {
-        return Err(HttpError::malformed("the log does not support Stream-Seq: use Producer-Seq"));
-    }
-    if let Some(other) = append.content_type.as_ref().filter(|given| !is_json(given)) {
-        return Err(HttpError::conflict(format!("this stream is {JSON}, and not {other}")));
-    }
-    if append.data.len() + keys.iter().map(Bytes::len).sum::<usize>() > PART_BYTES_MAX {
-        let text = format!(
-            "a request to the log is limited to {PART_BYTES_MAX} bytes, including its keys: split the records into \
-             several requests"
-        );
-        return Err(HttpError::new(413, text));
-    }
-    Ok(())
+async fn offset_after(context: &RequestContext, written: &AppendResponse) -> HttpOffset {
+    let topic_id = match &context.topic {
+        // The records are stored, so a failed lookup must not make the client retry. It gets an offset that no read of
+        // the topic accepts instead.
+        Some(topic) => context.user.client.bounds(Some(topic)).await.ok().and_then(|bounds| bounds.topic_id),
+        None => None,
+    };
+    let position = written.topic_offset.unwrap_or(written.first).0 + u64::from(written.count);
+    HttpOffset { position, generation: generation(context.timeline, topic_id) }
 }
 
 fn build_batch(
-    topic: Option<&str>,
-    messages: &[u8],
-    keys: &[Bytes],
-    timestamp: i64,
+    context: &RequestContext,
+    body: &Bytes,
+    keys: Option<&RecordKeySource>,
 ) -> Result<BatchBuilder, HttpError> {
-    let array = [b"[", messages, b"]"].concat();
-    let parsed: Vec<&RawValue> =
-        serde_json::from_slice(&array).map_err(|_| HttpError::malformed("the log accepts only JSON"))?;
-    let (mut batch, topic) = (BatchBuilder::new(), topic.map(Arc::from));
-    for (at, message) in parsed.into_iter().enumerate() {
-        let (key, topic) = (keys.get(at).cloned(), topic.clone());
-        batch.push(&Record { timestamp, key, topic, ..Record::new(message.get().to_owned()) }).map_err(
-            |error| {
-                HttpError::new(413, format!("the records do not fit into one batch: {}", error_chain(&error)))
-            },
-        )?;
+    let timestamp = context.user.client.wall_clock_ms();
+    let mut batch = BatchBuilder::new();
+    for (number, message) in (1..).zip(parse_messages(body)?) {
+        let key = keys.map(|keys| keys.key(number, message)).transpose()?;
+        let value = body.slice_ref(message.get().as_bytes());
+        let record = Record { timestamp, key, topic: context.topic.clone(), ..Record::new(value) };
+        batch.push(&record).map_err(|error| {
+            let error = error_chain(&error);
+            HttpError::new(413, format!("the records do not fit into one batch: {error}. Split the request"))
+        })?;
     }
     Ok(batch)
+}
+
+/// Returns the messages of a body: the elements of an array, or any other JSON value as one message.
+fn parse_messages(body: &[u8]) -> Result<Vec<&RawValue>, HttpError> {
+    let messages = if body.trim_ascii_start().starts_with(b"[") {
+        serde_json::from_slice(body)
+    } else {
+        serde_json::from_slice(body).map(|message| vec![message])
+    };
+    let messages =
+        messages.map_err(|error| HttpError::malformed(format!("the body is not valid JSON: {error}")))?;
+
+    if messages.is_empty() {
+        return Err(HttpError::malformed("there is nothing to append: the array is empty"));
+    }
+    Ok(messages)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn top_level_array_is_flattened_by_one_level() {
+        let parse = |body| parse_messages(body).unwrap().into_iter().map(RawValue::get).collect::<Vec<_>>();
+        assert_eq!(parse(br#" {"a": 1} "#), [r#"{"a": 1}"#]);
+        assert_eq!(parse(b"[ 1 , [2, 3] ]"), ["1", "[2, 3]"]);
+        assert_eq!(parse(b"[[1,2]]"), ["[1,2]"]);
+        for bad in ["", "[]", "{", "1 2", "[1,]", "\u{1}"] {
+            assert_eq!(parse_messages(bad.as_bytes()).unwrap_err().status(), 400, "{bad}");
+        }
+    }
 }

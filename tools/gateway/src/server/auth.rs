@@ -30,12 +30,9 @@ use ring::digest::{SHA256, digest};
 use sequor_client::protocol::{ADMINISTRATOR, limits::CLIENT_NAME_BYTES_MAX};
 use subtle::ConstantTimeEq as _;
 
-use crate::{
-    server::{
-        error_response::{HttpError, MissingPermission},
-        per_principal_clients::AuthenticatedUser,
-    },
-    web_ui,
+use super::{
+    error_response::{HttpError, MissingPermission},
+    per_principal_clients::AuthenticatedUser,
 };
 
 /// Minimum length of a bearer token, in characters.
@@ -44,12 +41,10 @@ const TOKEN_CHARACTERS_MIN: usize = 16;
 const HEADER_BYTES_MAX: usize = 32 << 10;
 /// The request headers that a web page may send.
 const CORS_ALLOWED_HEADERS: &str = "authorization, content-type, if-none-match, producer-id, producer-epoch, \
-                     producer-seq, stream-seq, stream-ttl, stream-expires-at, stream-closed, stream-forked-from, \
-                     stream-fork-offset, stream-fork-sub-offset, fencing-token, record-key, record-key-field";
+                     producer-seq, fencing-token, record-key, record-key-field";
 /// The response headers that a web page may read.
-const CORS_EXPOSED_HEADERS: &str = "etag, location, producer-epoch, producer-seq, producer-expected-seq, \
-                     producer-received-seq, stream-next-offset, stream-up-to-date, stream-cursor, stream-closed, \
-                     stream-ttl, stream-expires-at, stream-sse-data-encoding";
+const CORS_EXPOSED_HEADERS: &str = "etag, producer-epoch, producer-seq, producer-expected-seq, \
+                     producer-received-seq, stream-next-offset, stream-up-to-date, stream-cursor";
 
 /// The fetch metadata header in which a browser states whether a request is cross-site.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -251,18 +246,13 @@ impl Authenticator {
         self.tokens.is_some() || origin.to_str().is_ok_and(is_local_origin)
     }
 
-    /// Returns whether a path is exempt from bearer tokens. The web UI's files are, because a browser loads them before
-    /// the user can enter a token.
-    fn needs_no_token(&self, path: &str) -> bool {
-        has_own_token(path) || self.is_required() && web_ui::is_file(path)
-    }
-
     /// Authenticates a request, passes it to the handler if it is allowed, and adds the security and CORS headers to
-    /// the response.
+    /// the response. A request for which `needs_token` is false must still pass the checks of a gateway without tokens.
     pub(crate) async fn intercept(
         &self,
         connection: &ConnectionAuth,
         mut request: Request,
+        needs_token: bool,
         handler: impl AsyncFnOnce(Request, Option<AuthenticatedUser>) -> Response,
     ) -> Response {
         ensure_host_header(&mut request);
@@ -274,7 +264,7 @@ impl Authenticator {
         let name = caller.as_ref().ok().cloned().flatten();
         let mut response = match caller {
             _ if is_preflight => StatusCode::NO_CONTENT.into_response(),
-            Err(rejection) if !self.needs_no_token(request.uri().path()) => rejection.into_response(),
+            Err(rejection) if needs_token || !self.is_required() => rejection.into_response(),
             caller => {
                 if caller.is_ok() {
                     connection.mark_authenticated();
@@ -292,15 +282,15 @@ impl Authenticator {
             *response.status_mut() = StatusCode::FORBIDDEN;
         }
         let headers = response.headers_mut();
-        // Sandbox stream content: it may be a page with scripts, and its reader may have more permissions than its
-        // writer. Only the web UI sets its own policy.
+        // A record may contain scripts, and its reader may have more permissions than its writer. Only the web UI sets
+        // its own policy.
         let sandbox = HeaderValue::from_static("default-src 'none'; sandbox");
         headers.entry(header::CONTENT_SECURITY_POLICY).or_insert(sandbox);
         let mut add = |name, value: &'static str| headers.insert(name, HeaderValue::from_static(value));
         add(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
         add(HeaderName::from_static("cross-origin-resource-policy"), "cross-origin");
         if is_preflight {
-            add(header::ACCESS_CONTROL_ALLOW_METHODS, "GET, HEAD, PUT, POST, DELETE");
+            add(header::ACCESS_CONTROL_ALLOW_METHODS, "GET, HEAD, POST");
             add(header::ACCESS_CONTROL_ALLOW_HEADERS, CORS_ALLOWED_HEADERS);
             add(header::ACCESS_CONTROL_MAX_AGE, "600");
         }
@@ -322,17 +312,6 @@ fn ensure_host_header(request: &mut Request) {
     if let Some(host) = authority.filter(|_| !request.headers().contains_key(header::HOST)) {
         request.headers_mut().insert(header::HOST, host);
     }
-}
-
-/// Returns whether a path needs no bearer token: it is public, or it is for subscription workers, which authenticate
-/// with the token from their wake-up notification. These requests run with the gateway's own permissions, so the whole
-/// path must match.
-fn has_own_token(path: &str) -> bool {
-    let path = path.strip_prefix("/v1/stream/__ds/").unwrap_or_default();
-    matches!(
-        path.split('/').collect::<Vec<_>>()[..],
-        ["jwks.json"] | ["subscriptions", _, "callback" | "ack" | "release"]
-    )
 }
 
 fn digest_of(token: &str) -> [u8; 32] {

@@ -1,25 +1,21 @@
-//! Listeners, TLS and connection limits for all protocols, and the HTTP server.
+//! What all protocols share: listeners, TLS, authentication, users and their limits. This module imports no protocol.
 
+pub(crate) mod anonymous_sessions;
 pub(crate) mod auth;
-pub(crate) mod dispatch;
 pub(crate) mod error_response;
+pub(crate) mod http_connection;
 pub(crate) mod per_principal_clients;
 pub(crate) mod registry;
+pub(crate) mod request_body;
 pub(crate) mod response;
+pub(crate) mod state;
 pub(crate) mod tls;
 pub(crate) mod watch_limit;
 
-use std::{convert::Infallible, future::pending, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
-use auth::ConnectionAuth;
-use axum::{body::Body, http::Request};
-use dispatch::Dispatcher;
-use futures_util::future::select_all;
-use hyper::{body::Incoming, service::service_fn};
-use hyper_util::{
-    rt::{TokioExecutor, TokioIo, TokioTimer},
-    server::conn::auto,
-};
+use futures_util::future::{BoxFuture, select_all};
+use per_principal_clients::AuthenticatedUser;
 use rustix::process::{Resource, getrlimit};
 use tls::ReloadingAcceptor;
 use tokio::{
@@ -28,10 +24,6 @@ use tokio::{
     sync::{Semaphore, watch},
     time::{sleep, timeout},
 };
-
-use watch_limit::WATCHES_MAX;
-
-use crate::kafka::{self, KafkaServer};
 
 /// Maximum number of concurrent connections, if the open-file limit allows that many.
 const CONNECTIONS_MAX: usize = 20_000;
@@ -42,23 +34,8 @@ const REJECTED_MAX: usize = 128;
 const RESERVED_FILES: usize = 2 * REJECTED_MAX;
 /// How long a rejected client has to read the 503 response.
 const REJECTED_LINGER: Duration = Duration::from_secs(2);
-/// Timeout of the TLS handshake. Also the interval of HTTP/2 keep-alive pings.
+/// Timeout of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time that a client has to authenticate, if the gateway requires tokens. Then its connection is shut down gracefully.
-const AUTH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that the in-flight requests of an unauthenticated client have to complete. It is longer than the default
-/// timeout of a request to the brokers.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Idle timeout of a connection. It exceeds the time for which the official clients pool an idle connection; otherwise
-/// a client would occasionally send a request on a closing connection and get an error.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum size of a request's headers in bytes.
-const HEADER_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of concurrent requests on one HTTP/2 connection. Clients queue further requests. Each lock waiter
-/// occupies one request, and with some etcd clients so does each watch. The value must exceed the watch limit, or
-/// waiters and watches could block an unlock request.
-const STREAMS_MAX: u32 = 20_000;
-const _: () = assert!(STREAMS_MAX > WATCHES_MAX as u32);
 /// How long in-flight requests may continue during a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff after `accept` fails, for example because too many files are open.
@@ -69,16 +46,31 @@ const TLS_ADVICE: &str = "Check that the client uses TLS, that it trusts the gat
                           certificate, if any, is X.509 version 3 and signed by --tls-client-ca";
 
 /// The protocol that a listener serves.
-#[derive(Clone, Debug)]
-pub(crate) enum Protocol {
-    Http,
-    Kafka(Arc<KafkaServer>),
+pub(crate) trait Protocol: Send + Sync {
+    /// Serves a connection until it ends.
+    fn serve(self: Arc<Self>, connection: Connection) -> BoxFuture<'static, ()>;
+
+    /// Returns the response for a client beyond the limit of connections, if the protocol has one.
+    fn overload_response(&self, limit: usize) -> Option<String>;
 }
+
+/// An accepted connection, after its TLS handshake.
+pub(crate) struct Connection {
+    pub(crate) socket: Box<dyn ClientSocket>,
+    pub(crate) peer: SocketAddr,
+    /// The principal of the client's certificate.
+    pub(crate) certified: Option<AuthenticatedUser>,
+    /// Changes when the gateway stops. The gateway then waits a few seconds for this receiver to be dropped.
+    pub(crate) stopping: watch::Receiver<()>,
+}
+
+/// A socket, with or without TLS.
+pub(crate) trait ClientSocket: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> ClientSocket for S {}
 
 /// Serves connections until `stop` completes, then gives in-flight requests a few seconds to finish.
 pub(crate) async fn serve(
-    listeners: Vec<(TcpListener, Protocol)>,
-    dispatcher: Dispatcher,
+    listeners: Vec<(TcpListener, Arc<dyn Protocol>)>,
     mut tls: Option<ReloadingAcceptor>,
     stop: impl Future,
 ) {
@@ -87,14 +79,13 @@ pub(crate) async fn serve(
         files.map_or(CONNECTIONS_MAX, |files| files.saturating_sub(RESERVED_FILES).min(CONNECTIONS_MAX));
     let (permits, rejected) = (Arc::new(Semaphore::new(max)), Arc::new(Semaphore::new(REJECTED_MAX)));
     let shutdown = watch::Sender::new(());
-    let (server, dispatcher) = (server(), Arc::new(dispatcher));
     let mut stop = pin!(stop);
     loop {
         let (accepted, index, _) = tokio::select! {
             accepted = select_all(listeners.iter().map(|(listener, _)| Box::pin(listener.accept()))) => accepted,
             _ = &mut stop => break,
         };
-        let protocol = listeners[index].1.clone();
+        let protocol = Arc::clone(&listeners[index].1);
         let (socket, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -104,17 +95,15 @@ pub(crate) async fn serve(
             }
         };
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
-            // Kafka's protocol has no response for this. Its clients reconnect with backoff.
-            if matches!(protocol, Protocol::Http) {
-                reject_connection(socket, max, &rejected);
+            if let Some(response) = protocol.overload_response(max) {
+                reject_connection(socket, &response, &rejected);
             }
             continue;
         };
         // Responses are small and latency-sensitive.
         let _ignored = socket.set_nodelay(true);
-        let (server, tls, stopping) =
-            (server.clone(), tls.as_mut().map(ReloadingAcceptor::current), shutdown.subscribe());
-        let dispatcher = Arc::clone(&dispatcher);
+        let tls = tls.as_mut().map(ReloadingAcceptor::current);
+        let stopping = shutdown.subscribe();
         tokio::spawn(async move {
             let (certified, socket): (_, Box<dyn ClientSocket>) = match tls {
                 None => (None, Box::new(socket)),
@@ -127,17 +116,7 @@ pub(crate) async fn serve(
                     _ => return,
                 },
             };
-            match protocol {
-                Protocol::Http => {
-                    let peer = dispatcher.new_connection(certified);
-                    serve_connection(server, socket, peer, dispatcher, stopping).await;
-                }
-                Protocol::Kafka(kafka) => {
-                    // A Kafka client never closes its connection unprompted, so a shutdown does not wait for it.
-                    drop(stopping);
-                    Box::pin(kafka::serve_connection(kafka, socket, peer.ip(), certified)).await;
-                }
-            }
+            protocol.serve(Connection { socket, peer, certified, stopping }).await;
             drop(permit);
         });
     }
@@ -146,72 +125,9 @@ pub(crate) async fn serve(
     let _timed_out = timeout(SHUTDOWN_TIMEOUT, shutdown.closed()).await;
 }
 
-/// Serves a connection until it ends. Shuts it down gracefully when the gateway stops, or when its client has not
-/// authenticated in time: HTTP/2 clients receive GOAWAY, and requests in flight complete.
-async fn serve_connection(
-    server: auto::Builder<TokioExecutor>,
-    socket: Box<dyn ClientSocket>,
-    peer: ConnectionAuth,
-    dispatcher: Arc<Dispatcher>,
-    mut stopping: watch::Receiver<()>,
-) {
-    let service_peer = peer.clone();
-    let service = service_fn(move |request: Request<Incoming>| {
-        let (dispatcher, peer) = (Arc::clone(&dispatcher), service_peer.clone());
-        async move { Ok::<_, Infallible>(dispatcher.handle(&peer, request.map(Body::new)).await) }
-    });
-    let mut connection = pin!(server.serve_connection(TokioIo::new(socket), service));
-    // The errors of a connection are not logged: its client sees them.
-    tokio::select! {
-        biased;
-        _ = &mut connection => return,
-        _ = stopping.changed() => {}
-        () = unauthenticated_after(&peer, AUTH_TIMEOUT) => {}
-    }
-    connection.as_mut().graceful_shutdown();
-    tokio::select! {
-        _ = connection => {}
-        () = unauthenticated_after(&peer, DRAIN_TIMEOUT) => {}
-    }
-}
-
-/// Completes after `time`, unless the client has authenticated by then.
-async fn unauthenticated_after(peer: &ConnectionAuth, time: Duration) {
-    sleep(time).await;
-    if peer.is_authenticated() {
-        pending::<()>().await;
-    }
-}
-
-/// A connection, with or without TLS.
-trait ClientSocket: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> ClientSocket for S {}
-
-fn server() -> auto::Builder<TokioExecutor> {
-    let mut server = auto::Builder::new(TokioExecutor::new());
-    server.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(HEADER_BYTES_MAX);
-    let max_header = u32::try_from(HEADER_BYTES_MAX).expect("it is small");
-    server
-        .http2()
-        .timer(TokioTimer::new())
-        .keep_alive_interval(HANDSHAKE_TIMEOUT)
-        .max_header_list_size(max_header)
-        .max_concurrent_streams(STREAMS_MAX)
-        // By default, h2 closes the connection if the client cancels more than 20 requests that are not accepted yet.
-        .max_pending_accept_reset_streams(STREAMS_MAX as usize);
-    server
-}
-
-/// Sends a 503 response and closes the connection after the client has closed its side. A request that arrived at a
-/// closed socket would trigger a reset, which would discard the response.
-fn reject_connection(mut socket: TcpStream, limit: usize, permits: &Arc<Semaphore>) {
-    let text = format!(
-        "this gateway has too many connections: its limit is {limit}. Retry, or use another gateway\n"
-    );
-    let response = format!(
-        "HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{text}",
-        text.len()
-    );
+/// Sends a response and closes the connection after the client has closed its side. A request that arrived at a closed
+/// socket would trigger a reset, which would discard the response.
+fn reject_connection(mut socket: TcpStream, response: &str, permits: &Arc<Semaphore>) {
     // The send buffer of a new socket always has space for the response.
     let _ignored = socket.try_write(response.as_bytes());
     let Ok(permit) = Arc::clone(permits).try_acquire_owned() else { return };

@@ -1,7 +1,7 @@
 //! The limit on the watches that a gateway opens for its clients.
 //!
 //! Each of the following uses up to one subscription on a connection to the brokers: an etcd watch (while it catches
-//! up), a lock or election waiter, an election observer, and a stream with live readers. A connection has at most
+//! up), a lock or election waiter, an election observer, and a topic with live readers. A connection has at most
 //! [`SUBSCRIPTIONS_MAX`] subscriptions. The gateway acquires a permit before it confirms any of these requests, and
 //! reserves some subscriptions for its own use.
 //!
@@ -37,7 +37,7 @@ pub(crate) struct WatchLimit {
 #[derive(Debug, Error)]
 #[error(
     "this gateway has reached its limit of {0} watches per user (--max-watches). Lock and election waiters, observers \
-     and streams with live readers count, too. Close some, or use another gateway"
+     and topics with live HTTP readers count, too. Close some, or use another gateway"
 )]
 pub(crate) struct TooManyWatches(u16);
 

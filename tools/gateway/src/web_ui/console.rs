@@ -22,10 +22,7 @@ use super::{
     live_view::{READ_TIMEOUT, format_value},
     parameter,
 };
-use crate::{
-    server::{error_response::HttpError, response::ResponseBuilder},
-    streams::routes::GatewayState,
-};
+use crate::server::{error_response::HttpError, response::ResponseBuilder};
 
 /// Maximum number of rows in a page.
 const ROWS_MAX: u32 = 25;
@@ -34,11 +31,11 @@ const ROWS_MAX: u32 = 25;
 ///
 /// # Errors
 /// 400 for an invalid parameter, 403 if the viewer lacks an ACL rule, and 503 if the read fails.
-pub(crate) async fn console(gateway: &GatewayState, request: Request) -> Result<Response, HttpError> {
+pub(crate) async fn console(client: &Client, request: Request) -> Result<Response, HttpError> {
     if request.method() != Method::GET {
         return Err(HttpError::new(405, "this endpoint supports only GET").with_header("allow", "GET"));
     }
-    let (query, client) = (request.uri().query().unwrap_or_default(), &gateway.streams.shared.client);
+    let query = request.uri().query().unwrap_or_default();
     let text = |name| parameter(query, name, TOPIC_NAME_BYTES_MAX);
     let number = |name| match text(name)? {
         digits if digits.is_empty() => Ok(None),

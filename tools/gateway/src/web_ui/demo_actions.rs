@@ -1,6 +1,6 @@
 //! Forwards a demo action, such as stopping a broker, from a button in the web UI to `sequor dev`.
 //!
-//! The gateway accepts requests from every local origin, because applications under development use streams. A button
+//! The gateway accepts requests from every local origin, because applications under development use topics. A button
 //! can stop brokers, so this endpoint accepts only the gateway's own web UI: `Origin` must match `Host`. Authentication
 //! has already checked that `Host` is a loopback name, which defeats DNS rebinding.
 
@@ -12,21 +12,14 @@ use axum::{
 use sequor_cli_common::web_ui_demo_actions::{self, DemoUiCommand};
 
 use super::{WebUi, shared_feeds::json_line};
-use crate::{
-    server::{error_response::HttpError, response::ResponseBuilder},
-    streams::routes::{GatewayState, origin},
-};
+use crate::server::{error_response::HttpError, response::ResponseBuilder, state::User};
 
 /// Maximum size of the request body in bytes.
 const PRESS_BYTES_MAX: usize = 8 << 10;
 
 impl WebUi {
     /// Forwards a button press to `sequor dev` and returns its response.
-    pub(crate) async fn press(
-        &self,
-        gateway: &GatewayState,
-        request: Request,
-    ) -> Result<Response, HttpError> {
+    pub(crate) async fn press(&self, user: &User, request: Request) -> Result<Response, HttpError> {
         let Some(dir) = &self.dev_dir else {
             return Err(HttpError::new(
                 404,
@@ -37,14 +30,14 @@ impl WebUi {
         if parts.method != Method::POST {
             return Err(HttpError::new(405, "this endpoint supports only POST").with_header("allow", "POST"));
         }
-        if !is_same_origin(&parts.headers, gateway.is_secure) {
+        if !is_same_origin(&parts.headers, self.is_secure) {
             return Err(HttpError::new(
                 403,
                 "button requests are accepted only from this gateway's own web UI. A proxy must forward the Host \
                  header",
             ));
         }
-        let (body, _permits) = gateway.read_body(&parts.headers, body).await?;
+        let (body, _permits) = user.body_memory.read_body(&parts.headers, body).await?;
         if body.len() > PRESS_BYTES_MAX {
             return Err(HttpError::new(
                 413,
@@ -65,4 +58,11 @@ impl WebUi {
 fn is_same_origin(headers: &HeaderMap, is_secure: bool) -> bool {
     headers.get("origin").is_some_and(|given| *given == *origin(headers, is_secure))
         && headers.get("sec-fetch-site").is_none_or(|site| site == "same-origin")
+}
+
+/// Returns the gateway's origin as the client sees it. A reverse proxy may terminate TLS.
+fn origin(headers: &HeaderMap, is_secure: bool) -> String {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let scheme = if is_secure || text("x-forwarded-proto") == Some("https") { "https" } else { "http" };
+    format!("{scheme}://{}", text("host").unwrap_or("localhost"))
 }

@@ -20,20 +20,17 @@ use super::{
     live_view::READ_TIMEOUT,
     parameter,
 };
-use crate::{
-    server::{error_response::HttpError, response::ResponseBuilder},
-    streams::routes::GatewayState,
-};
+use crate::server::{error_response::HttpError, response::ResponseBuilder};
 
 /// Maximum number of digits of an offset or a revision.
 const DIGITS_MAX: usize = 20;
 
 /// Responds with the value of the record at `?offset=N`, or of a key at `?key=ID&revision=N`, as escaped text.
-pub(crate) async fn full_value(gateway: &GatewayState, request: Request) -> Result<Response, HttpError> {
+pub(crate) async fn full_value(client: &Client, request: Request) -> Result<Response, HttpError> {
     if request.method() != Method::GET {
         return Err(HttpError::new(405, "this endpoint supports only GET").with_header("allow", "GET"));
     }
-    let (query, client) = (request.uri().query().unwrap_or_default(), &gateway.streams.shared.client);
+    let query = request.uri().query().unwrap_or_default();
     let value = match decode_key_id(&parameter(query, "key", 2 * KEY_BYTES_MAX)?)? {
         Some(key) => {
             timeout(READ_TIMEOUT, key_value(client, key, Revision(number(query, "revision")?))).await

@@ -7,7 +7,7 @@ use sequor_client::{Client, KeyRange, KeyValue, RangeQuery, WatchEvent, WatchReq
 use serde::Serialize;
 
 use super::live_view::{WebUiView, format_value};
-use crate::{server::error_response::HttpError, streams::storage::key_layout::STREAMS_PREFIX};
+use crate::server::error_response::HttpError;
 
 /// Maximum number of keys shown, and of revisions shown for one key.
 pub(super) const ROWS_MAX: u32 = 30;
@@ -24,18 +24,6 @@ impl KeyFilter {
     /// Creates a filter. `id` is empty, or the `id` of a row that was sent earlier.
     pub(super) fn new(prefix: String, id: &str) -> Result<Self, HttpError> {
         Ok(Self { prefix, key: decode_key_id(id)? })
-    }
-
-    /// Returns the ranges to list, in order. They omit the gateway's own keys, unless the prefix selects only those.
-    fn ranges(&self) -> Vec<KeyRange> {
-        let keys = KeyRange::prefix(self.prefix.clone());
-        match KeyRange::prefix(STREAMS_PREFIX) {
-            KeyRange::Between { from, until: Some(until) } if !self.prefix.starts_with(STREAMS_PREFIX) => {
-                let outside = [KeyRange::between("", from), KeyRange::Between { from: until, until: None }];
-                outside.iter().filter_map(|range| range.intersection(&keys)).collect()
-            }
-            _ => vec![keys],
-        }
     }
 }
 
@@ -89,25 +77,18 @@ impl WebUiView for KeysView {
         client: &Client,
         choice: &KeyFilter,
     ) -> Result<BoxFuture<'static, ()>, CliError> {
-        let (kv, mut rows, mut has_more, mut revision) = (client.kv(), Vec::new(), false, None);
-        for keys in choice.ranges() {
-            let read = kv.range(RangeQuery::new(keys).limit(ROWS_MAX)).await?;
-            revision.get_or_insert(read.revision);
-            rows.extend(read.page.items.iter().map(KeyRow::from_key_value));
-            has_more = read.page.rest.is_some() || rows.len() > ROWS_MAX as usize;
-            if has_more {
-                break;
-            }
-        }
-        rows.truncate(ROWS_MAX as usize);
+        let kv = client.kv();
+        let keys = KeyRange::prefix(choice.prefix.clone());
+        let read = kv.range(RangeQuery::new(keys.clone()).limit(ROWS_MAX)).await?;
+        let rows = read.page.items.iter().map(KeyRow::from_key_value).collect();
+        let has_more = read.page.rest.is_some();
         let history = match &choice.key {
             Some(key) => kv.history(key.clone(), None, ROWS_MAX).await?.page.items,
             None => Vec::new(),
         };
         *self = Self { rows, has_more, history: history.iter().map(KeyRow::from_key_value).collect() };
-        let since = revision.expect("every prefix has at least one range").plus(1);
-        let mut watcher =
-            kv.watch(WatchRequest::new(KeyRange::prefix(choice.prefix.clone())).since(since)).await?;
+
+        let mut watcher = kv.watch(WatchRequest::new(keys).since(read.revision.plus(1))).await?;
         Ok(async move { while let Ok(WatchEvent::Progress(_)) = watcher.recv().await {} }.boxed())
     }
 }

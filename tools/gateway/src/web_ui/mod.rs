@@ -45,10 +45,7 @@ pub(crate) use self::{
 use self::{
     key_browser::KeysView, latest_records::RecordsView, live_view::publish_view, shared_feeds::SharedFeeds,
 };
-use crate::{
-    server::{error_response::HttpError, response::ResponseBuilder},
-    streams::routes::GatewayState,
-};
+use crate::server::{error_response::HttpError, response::ResponseBuilder, state::User};
 
 /// URL path of the web UI's live update stream.
 pub(crate) const LIVE_PATH: &str = "/page/live";
@@ -64,6 +61,8 @@ pub(crate) const BUTTON_PATH: &str = "/page/press";
 pub(crate) struct WebUi {
     /// The directory of the `sequor dev` process that started this gateway.
     dev_dir: Option<PathBuf>,
+    /// Whether the gateway serves TLS.
+    is_secure: bool,
     /// Signals that a button was pressed, so that the overview is refreshed immediately.
     button_pressed: Arc<Notify>,
     /// Overview feeds, by user.
@@ -74,13 +73,13 @@ pub(crate) struct WebUi {
 }
 
 impl WebUi {
-    pub(crate) fn new(dev: Option<PathBuf>) -> Self {
+    pub(crate) fn new(dev: Option<PathBuf>, is_secure: bool) -> Self {
         let (pressed, overviews, records, keys) = Default::default();
-        Self { dev_dir: dev, button_pressed: pressed, overviews, records, keys }
+        Self { dev_dir: dev, is_secure, button_pressed: pressed, overviews, records, keys }
     }
 
     /// Serves the live update stream of one browser tab.
-    pub(crate) fn live(&self, gateway: &GatewayState, request: &Request) -> Result<Response, HttpError> {
+    pub(crate) fn live(&self, user: &User, request: &Request) -> Result<Response, HttpError> {
         if request.method() != Method::GET {
             return Err(
                 HttpError::new(405, "the live update stream supports only GET").with_header("allow", "GET")
@@ -90,7 +89,7 @@ impl WebUi {
         let producers = parameter(query, "producer", NAME_BYTES_MAX - 1)?;
         let key = parameter(query, "key", 2 * KEY_BYTES_MAX)?;
         let keys = key_browser::KeyFilter::new(parameter(query, "prefix", KEY_BYTES_MAX)?, &key)?;
-        let (name, client) = (gateway.streams.caller().cloned(), &gateway.streams.shared.client);
+        let User { name, client, .. } = user;
         let feed_key = (name.clone(), producers.clone());
         let records = self
             .records
@@ -99,7 +98,7 @@ impl WebUi {
         let keys =
             self.keys.subscribe(feed_key, |sender| publish_view::<KeysView>(client.clone(), keys, sender))?;
         let (dev, pressed) = (self.dev_dir.clone(), Arc::clone(&self.button_pressed));
-        let overviews = self.overviews.subscribe(name, |sender| {
+        let overviews = self.overviews.subscribe(name.clone(), |sender| {
             cluster_status_feed::publish_overviews(client.clone(), dev, pressed, sender)
         })?;
         let lines = stream::select(lines(overviews), stream::select(lines(records), lines(keys)))

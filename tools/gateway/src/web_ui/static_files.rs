@@ -57,7 +57,7 @@ pub(crate) fn is_file(path: &str) -> bool {
 pub(crate) fn file(method: &Method, path: &str) -> Option<Response> {
     let text = file_contents(path)?;
     if !matches!(*method, Method::GET | Method::HEAD) {
-        let text = "this path serves the web UI: streams are at /v1/stream/NAME";
+        let text = "this path serves the web UI: topics are at /v1/log/TOPIC";
         return Some(HttpError::new(405, text).with_header("allow", "GET, HEAD").into_response());
     }
     let kind = match path.rsplit('.').next() {
@@ -70,8 +70,7 @@ pub(crate) fn file(method: &Method, path: &str) -> Option<Response> {
     let response = ResponseBuilder::new(StatusCode::OK)
         .with_header("content-type", format!("{kind}; charset=utf-8"))
         .with_header("content-security-policy", POLICY)
-        // Prevents a page that opened the UI from getting a handle to its window, even if that page is served from a
-        // stream of this gateway.
+        // Prevents a page that opened the UI from getting a handle to its window.
         .with_header("cross-origin-opener-policy", "same-origin")
         .with_header("cache-control", "no-cache");
     Some(response.build(Body::from(text)))

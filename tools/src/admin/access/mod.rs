@@ -51,8 +51,6 @@ Rules:
   capture orders                run this capture
   reboot-lock fleet             reboot machines of this fleet
   cron                          change schedules, and run a cron worker
-  read stream:orders            read this stream of `sequor gateway`
-  write stream:orders           create, read, write and delete this stream
   impersonate shop-*            send requests on behalf of these principals, as a gateway does
 
 A name that ends with * matches all names with that prefix.

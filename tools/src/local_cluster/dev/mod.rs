@@ -66,8 +66,8 @@ it. Each broker reserves 24 MiB of disk, because its segments are smaller than t
 to change that. While `dev` is stopped, `serve` can run the same brokers from the same directory, one process each.
 
 If sequor-gateway is installed in the same directory as sequor, a cluster at the default address has a web UI at \
-http://127.0.0.1:4437/, with buttons that stop and start brokers. The gateway also serves streams over HTTP at \
-http://127.0.0.1:4437/v1/stream/NAME, the etcd API at 127.0.0.1:2379, and Kafka clients at 127.0.0.1:9092. \
+http://127.0.0.1:4437/, with buttons that stop and start brokers. The gateway also serves topics over HTTP at \
+http://127.0.0.1:4437/v1/log/TOPIC, the etcd API at 127.0.0.1:2379, and Kafka clients at 127.0.0.1:9092. \
 SEQUOR_GATEWAY_LISTEN and SEQUOR_KAFKA_LISTEN set other addresses, for any cluster. The gateway \
 is restarted if it exits.
 
@@ -207,7 +207,7 @@ async fn detach(args: &DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let leader = BrokerId(ready["leader"].as_u64().unwrap_or_default());
     // Print the gateway's URLs. In the foreground, the gateway prints them itself.
     if let Some(url) = ready["gateway"].as_str().filter(|_| args.output == OutputFormat::Table) {
-        buffered_stdout::notice("sequor gateway", &format!("streams are at {url}/v1/stream/NAME"));
+        buffered_stdout::notice("sequor gateway", &format!("topics are at {url}/v1/log/TOPIC"));
         let etcd = ready["etcd"].as_str().unwrap_or(url);
         buffered_stdout::notice("sequor gateway", &format!("the etcd API is at {etcd}"));
         if let Some(kafka) = ready["kafka"].as_str() {

@@ -21,10 +21,8 @@ use super::{
     broker_watch::EventBatch,
     prefix_index::{PrefixIndex, common_prefix_len, enclosing_prefix},
 };
-use crate::{
-    etcd::{errors::Result, messages::Event},
-    server::watch_limit::FEEDS_MAX,
-};
+use crate::etcd::{errors::Result, messages::Event};
+use crate::server::watch_limit::FEEDS_MAX;
 
 /// Number of feeds with a common prefix that are replaced by one feed for that prefix.
 const MERGED_FEEDS_MIN: usize = 16;

@@ -14,8 +14,8 @@ use super::error::Result;
 
 /// Returns Kafka's id of a topic (KIP-516). It changes if the topic is created again, or if the cluster is restored.
 pub(super) fn topic_uuid(timeline: u64, id: TopicId) -> Uuid {
-    // The highest bit keeps the id apart from those that Kafka reserves.
-    Uuid::from_u64_pair(timeline | 1 << 63, id.0)
+    // The fixed first byte keeps the id apart from those that Kafka reserves, or that start with `-` in base64.
+    Uuid::from_u64_pair(timeline >> 8 | 1 << 63, id.0)
 }
 
 /// Returns the offset range of a topic, or `UnknownTopicOrPartition`.

@@ -1,0 +1,73 @@
+//! Dispatches each HTTP request to etcd's API, the log or the web UI.
+
+use std::sync::Arc;
+
+use axum::{
+    extract::Request,
+    response::{IntoResponse as _, Response},
+};
+use futures_util::future::BoxFuture;
+
+use crate::{
+    etcd::{EtcdApi, EtcdCall},
+    log::{self, LogApi},
+    server::{
+        Connection, Protocol, auth::ConnectionAuth, error_response::HttpError, http_connection,
+        per_principal_clients::AuthenticatedUser, state::GatewayState,
+    },
+    web_ui::{self, WebUi},
+};
+
+/// The protocols that share the HTTP listeners.
+#[derive(Debug)]
+pub(crate) struct Dispatcher {
+    pub(crate) gateway: GatewayState,
+    pub(crate) etcd: EtcdApi,
+    pub(crate) log: LogApi,
+    pub(crate) ui: WebUi,
+}
+
+impl Protocol for Dispatcher {
+    fn serve(self: Arc<Self>, connection: Connection) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let handler = |peer, request| Arc::clone(&self).handle(peer, request);
+            http_connection::serve(connection, &self.gateway.auth, handler).await;
+        })
+    }
+
+    fn overload_response(&self, limit: usize) -> Option<String> {
+        Some(http_connection::overload_response(limit))
+    }
+}
+
+impl Dispatcher {
+    async fn handle(self: Arc<Self>, peer: ConnectionAuth, request: Request) -> Response {
+        if let Some(call) = EtcdCall::from_request(&request) {
+            return call.handle(&self.gateway, &self.etcd, &peer, request).await;
+        }
+
+        // A browser loads the web UI's files before the user can enter a token.
+        let needs_token = !web_ui::is_file(request.uri().path());
+        let route = async |request, caller| self.route(request, caller).await.into_response();
+        // Box this large future, because each request moves its future several times. Unboxed, it would also inflate
+        // the future of an etcd call.
+        Box::pin(self.gateway.auth.intercept(&peer, request, needs_token, route)).await
+    }
+
+    async fn route(
+        &self,
+        request: Request,
+        caller: Option<AuthenticatedUser>,
+    ) -> Result<Response, HttpError> {
+        let user = self.gateway.user(caller).await?;
+        match request.uri().path() {
+            path if log::is_log_path(path) => self.log.handle(user, request).await,
+            web_ui::LIVE_PATH => self.ui.live(&user, &request),
+            web_ui::VALUE_PATH => web_ui::full_value(&user.client, request).await,
+            web_ui::CONSOLE_PATH => web_ui::console(&user.client, request).await,
+            web_ui::BUTTON_PATH => self.ui.press(&user, request).await,
+            path => web_ui::file(request.method(), path)
+                .ok_or_else(|| HttpError::new(404, "not found: topics are at /v1/log/TOPIC")),
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! The position of one read request. It advances through pages from the brokers, and then from a feed.
+
+use std::{ops::Range, sync::Arc};
+
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    RequestContext,
+    feed::FeedSubscription,
+    offset::{HttpOffset, ReadStartPosition},
+    page::{MessageFormat, Page},
+    source::{Source, topic_deleted, topic_not_found, trimmed},
+};
+use crate::server::error_response::HttpError;
+
+/// Reads consecutive pages of the log or a topic.
+#[derive(Debug)]
+pub(super) struct Reader {
+    context: RequestContext,
+    source: Source,
+    position: u64,
+    is_up_to_date: bool,
+    feed: Option<FeedSubscription>,
+}
+
+impl Reader {
+    /// Creates a reader at `start`.
+    ///
+    /// # Errors
+    /// 400 if the offset is beyond the end, 404 if there is no such topic, 410 if the offset no longer exists, and 503
+    /// if the cluster does not respond.
+    pub(super) async fn open(
+        context: RequestContext,
+        start: ReadStartPosition,
+        format: MessageFormat,
+    ) -> Result<Self, HttpError> {
+        let Some((source, bounds)) = Source::lookup(&context, format).await? else {
+            let topic = context.topic.as_deref();
+            let has_existed = matches!(start, ReadStartPosition::At(offset) if offset.position > 0);
+            return Err(if has_existed { topic_deleted(topic) } else { topic_not_found(topic) });
+        };
+
+        let position = match start {
+            ReadStartPosition::Beginning => 0,
+            ReadStartPosition::Now => bounds.end,
+            ReadStartPosition::At(offset) => checked_position(offset, &source, bounds)?,
+        };
+        Ok(Self { context, source, position, is_up_to_date: false, feed: None })
+    }
+
+    pub(super) fn next_offset(&self) -> HttpOffset {
+        self.source.http_offset(self.position)
+    }
+
+    /// Returns whether the last page reached the end.
+    pub(super) fn is_up_to_date(&self) -> bool {
+        self.is_up_to_date
+    }
+
+    /// Reads the next page from the brokers. It is empty at the end. Fails as [`Source::read_page`] does.
+    pub(super) async fn read_page(&mut self) -> Result<Page, HttpError> {
+        let (page, reaches_end) = self.source.read_page(&self.context, self.position).await?;
+        self.position = page.offsets.end;
+        self.is_up_to_date = reaches_end;
+        Ok(page)
+    }
+
+    /// Subscribes to the source's feed if the reader has caught up.
+    ///
+    /// # Errors
+    /// 503 if the user has reached the watch limit.
+    pub(super) fn subscribe_if_up_to_date(&mut self) -> Result<(), HttpError> {
+        if self.is_up_to_date && self.feed.is_none() {
+            let RequestContext { user, state, .. } = &self.context;
+            self.feed = Some(state.feeds.subscribe(user, &self.source, self.position)?);
+        }
+        Ok(())
+    }
+
+    /// Waits for the next page with records. Returns `None` at the deadline. Fails if reading or subscribing fails.
+    pub(super) async fn wait_for_page(&mut self, deadline: Instant) -> Result<Option<Arc<Page>>, HttpError> {
+        loop {
+            self.subscribe_if_up_to_date()?;
+            if let Some(feed) = &mut self.feed {
+                let Ok(buffered) = timeout_at(deadline, feed.page_at(self.position)).await else {
+                    return Ok(None);
+                };
+                if let Some((page, is_newest)) = buffered {
+                    self.position = page.offsets.end;
+                    self.is_up_to_date = is_newest;
+                    return Ok(Some(page));
+                }
+                self.feed = None;
+            }
+
+            let page = self.read_page().await?;
+            if !page.offsets.is_empty() {
+                return Ok(Some(Arc::new(page)));
+            }
+            if Instant::now() >= deadline {
+                return Ok(None);
+            }
+        }
+    }
+}
+
+/// Returns the position of an offset, if a reader can continue there.
+fn checked_position(offset: HttpOffset, source: &Source, bounds: Range<u64>) -> Result<u64, HttpError> {
+    let position = offset.position;
+    if offset != source.http_offset(position) {
+        let text = "this offset belongs to another or a deleted topic, or to the cluster before a restore: read from \
+                    `offset=-1`";
+        // A reader that has read nothing can start in any generation.
+        return if position == 0 { Ok(0) } else { Err(HttpError::new(410, text)) };
+    }
+
+    if position < bounds.start {
+        return Err(trimmed(bounds.start));
+    }
+    if position > bounds.end {
+        return Err(HttpError::malformed("this offset is beyond the end: use a `Stream-Next-Offset`"));
+    }
+    Ok(position)
+}

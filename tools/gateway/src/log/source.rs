@@ -1,0 +1,134 @@
+//! Reads the records of the log or a topic from the brokers.
+
+use std::{ops::Range, sync::Arc};
+
+use sequor_client::{
+    Client, Tail, TailBatch, TailError,
+    core::SubscriptionFailure,
+    protocol::{Offset, RecordFilter, Rejection, TopicError, TopicId},
+};
+
+use super::{
+    RequestContext,
+    offset::{HttpOffset, generation},
+    page::{MessageFormat, Page},
+};
+use crate::server::error_response::{HttpError, error_chain};
+
+/// The amount of data after which a page ends, in bytes.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// What a reader reads. A user's live readers with equal sources share a feed.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Source {
+    /// `None` for the whole log.
+    topic: Option<Arc<str>>,
+    topic_id: Option<TopicId>,
+    generation: u64,
+    format: MessageFormat,
+}
+
+impl Source {
+    /// Returns the source of a request and its current offsets, or `None` if there is no such topic.
+    pub(super) async fn lookup(
+        context: &RequestContext,
+        format: MessageFormat,
+    ) -> Result<Option<(Self, Range<u64>)>, HttpError> {
+        let topic = context.topic.clone();
+        let bounds =
+            context.user.client.bounds(topic.as_deref()).await.map_err(HttpError::from_read_error)?;
+        let topic_id = bounds.topic_id;
+        if topic.is_some() && topic_id.is_none() {
+            return Ok(None);
+        }
+
+        let source = Self { topic, topic_id, generation: generation(context.timeline, topic_id), format };
+        Ok(Some((source, bounds.first.0..bounds.end.0)))
+    }
+
+    pub(super) fn http_offset(&self, position: u64) -> HttpOffset {
+        HttpOffset { position, generation: self.generation }
+    }
+
+    /// Reads the page at `position`, and returns whether it reaches the end. Position 0 stands for the first record
+    /// that is not trimmed.
+    ///
+    /// # Errors
+    /// 410 if the records were trimmed or their topic was deleted, 424 if an ACL rule is missing, and 503 if the
+    /// cluster does not respond.
+    pub(super) async fn read_page(
+        &self,
+        context: &RequestContext,
+        position: u64,
+    ) -> Result<(Page, bool), HttpError> {
+        let current = Self::lookup(context, self.format).await?.filter(|(source, _)| source == self);
+        let (_, bounds) = current.ok_or_else(|| topic_deleted(self.topic.as_deref()))?;
+        let first = if position == 0 { bounds.start } else { position };
+        if first < bounds.start {
+            return Err(trimmed(bounds.start));
+        }
+
+        let client = &context.user.client;
+        if first >= bounds.end {
+            // Check the read permission even if there is nothing to read.
+            client.offset_at_in(self.topic.as_deref(), i64::MAX).await.map_err(HttpError::from_read_error)?;
+            return Ok((Page::empty(first), true));
+        }
+
+        let _permit = context.state.page_reads.acquire().await;
+        let mut tail = self.tail(client, first).await?;
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        let mut end = first;
+        while bytes < PAGE_BYTES
+            && let Some(batch) = tail.next_batch_before(Offset(bounds.end)).await?
+        {
+            let encoded = self.encode(&batch)?;
+            bytes += encoded.iter().map(String::len).sum::<usize>();
+            messages.extend(encoded);
+            end = batch.end_offset().0;
+        }
+        Ok((Page::new(first..end, &messages), end >= bounds.end))
+    }
+
+    pub(super) async fn tail(&self, client: &Client, position: u64) -> Result<Tail, TailError> {
+        let filter = self.topic.as_deref().map(RecordFilter::topic).unwrap_or_default();
+        client.tail_filtered(Offset(position), filter).await
+    }
+
+    /// Converts a batch to JSON messages.
+    ///
+    /// # Errors
+    /// 410 if the batch belongs to a newer topic with the same name.
+    pub(super) fn encode(&self, batch: &TailBatch) -> Result<Vec<String>, HttpError> {
+        if self.topic.is_some() && batch.position.topic.map(|topic| topic.id) != self.topic_id {
+            return Err(topic_deleted(self.topic.as_deref()));
+        }
+        Ok(batch.records().map(|record| self.format.encode(&record)).collect())
+    }
+}
+
+pub(super) fn topic_not_found(topic: Option<&str>) -> HttpError {
+    HttpError::new(404, TopicError::NotFound.for_topic(topic.unwrap_or_default()).to_string())
+}
+
+pub(super) fn topic_deleted(topic: Option<&str>) -> HttpError {
+    HttpError::new(410, TopicError::Deleted.for_topic(topic.unwrap_or_default()).to_string())
+}
+
+pub(super) fn trimmed(first: u64) -> HttpError {
+    HttpError::new(410, format!("the records before offset {first} were trimmed: read from `offset=-1`"))
+}
+
+impl From<TailError> for HttpError {
+    fn from(error: TailError) -> Self {
+        let rejected = match &error {
+            TailError::Failed(SubscriptionFailure::Rejected(
+                gone @ (Rejection::OffsetOutOfRange { .. } | Rejection::Topic { .. }),
+            )) => Some(Self::new(410, gone.to_string())),
+            TailError::Failed(SubscriptionFailure::Rejected(other)) => Self::from_permission_denied(other),
+            _ => None,
+        };
+        rejected.unwrap_or_else(|| Self::new(503, format!("the log cannot be read: {}", error_chain(&error))))
+    }
+}

@@ -1,0 +1,151 @@
+//! Receives request bodies, within limits on their size, their time and the gateway's memory.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    body::Body,
+    http::{HeaderMap, HeaderValue, header},
+};
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use tokio::{
+    sync::{AcquireError, OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
+
+use super::error_response::HttpError;
+
+/// Maximum size of a request body in bytes. A body becomes one batch, which also needs room for keys and framing.
+const BODY_BYTES_MAX: usize = 768 << 10;
+/// Maximum total size in KiB of the request bodies in memory. Further requests wait.
+const BODIES_KIB_MAX: usize = 512 << 10;
+/// One user's share of `BODIES_KIB_MAX`, in KiB. The per-user limit keeps a slow sender, which may not even have write
+/// permission, from blocking other users.
+pub(crate) const BODIES_KIB_PER_USER: usize = BODIES_KIB_MAX / 4;
+/// Timeout for receiving a request body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of bytes that are read and discarded from an oversized body, so that the client can receive the 413
+/// response.
+const DISCARD_BYTES_MAX: usize = 64 << 20;
+/// Timeout for acquiring memory for a request body.
+const BODY_MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The memory budgets that a user's request bodies count against. One permit is 1 KiB.
+#[derive(Debug)]
+pub(crate) struct BodyMemory {
+    user: Arc<Semaphore>,
+    gateway: Arc<Semaphore>,
+}
+
+impl BodyMemory {
+    /// Creates the gateway's budget. Its own user may use all of it.
+    pub(super) fn for_gateway() -> Self {
+        Self {
+            user: Arc::new(Semaphore::new(BODIES_KIB_MAX)),
+            gateway: Arc::new(Semaphore::new(BODIES_KIB_MAX)),
+        }
+    }
+
+    /// Creates a share of the gateway's budget for another user.
+    pub(super) fn for_user(&self) -> Self {
+        Self { user: Arc::new(Semaphore::new(BODIES_KIB_PER_USER)), gateway: Arc::clone(&self.gateway) }
+    }
+
+    /// Reads a request body. The caller holds the returned memory permits until it has responded.
+    ///
+    /// # Errors
+    /// 408 if the body is late, 413 if it is too large, 415 if it is compressed, and 503 if no memory becomes free.
+    pub(crate) async fn read_body(
+        &self,
+        headers: &HeaderMap,
+        body: Body,
+    ) -> Result<(Bytes, [OwnedSemaphorePermit; 2]), HttpError> {
+        let permits = self.acquire(headers).await?;
+        let body = read_to_end(body).await?;
+        let coding = headers.get(header::CONTENT_ENCODING).map(HeaderValue::as_bytes);
+        let Some(coding) = coding.filter(|coding| !coding.eq_ignore_ascii_case(b"identity")) else {
+            return Ok((body, permits));
+        };
+        let text = format!(
+            "request rejected: compressed bodies are not supported (Content-Encoding: {}). Send the body uncompressed",
+            coding.escape_ascii()
+        );
+        Err(HttpError::new(415, text).with_header("accept-encoding", "identity"))
+    }
+
+    /// Acquires memory for a request body, from the user's budget and from the global one.
+    async fn acquire(&self, headers: &HeaderMap) -> Result<[OwnedSemaphorePermit; 2], HttpError> {
+        let length =
+            headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let kib = length.unwrap_or(BODY_BYTES_MAX).min(BODY_BYTES_MAX) / 1024 + 1;
+        let kib = u32::try_from(kib).expect("a body is bounded");
+        let acquire = async {
+            let own = Arc::clone(&self.user).acquire_many_owned(kib).await?;
+            Ok::<_, AcquireError>([own, Arc::clone(&self.gateway).acquire_many_owned(kib).await?])
+        };
+        let permits = timeout(BODY_MEMORY_TIMEOUT, acquire).await.ok().and_then(Result::ok);
+        permits.ok_or_else(|| {
+            let all = BODIES_KIB_MAX >> 10;
+let per_user = BODIES_KIB_PER_USER >> 10;
+            HttpError::unavailable(format!(
+                "this gateway has too many messages in memory: its limit is {all} MiB, and {per_user} MiB per user. \
+                 Send fewer requests at once"
+            ))
+        })
+    }
+}
+
+/// Reads a body to its end.
+///
+/// # Errors
+/// Returns 413 if the body is too large, and 408 if it does not arrive in time.
+async fn read_to_end(mut body: Body) -> Result<Bytes, HttpError> {
+    let mut parts = Vec::new();
+    let mut bytes = 0;
+    let collect = async {
+        while let Some(frame) = body.frame().await {
+            let frame = frame
+                .map_err(|error| HttpError::malformed(format!("the request body is incomplete: {error}")))?;
+            let Ok(data) = frame.into_data() else { continue };
+            bytes += data.len();
+            // Drain an oversized body. Most clients send the whole request before they read the response, and would
+            // otherwise see a connection error instead of the 413.
+            if bytes <= BODY_BYTES_MAX {
+                parts.push(data);
+            } else if bytes <= DISCARD_BYTES_MAX {
+                parts.clear();
+            } else {
+                break;
+            }
+        }
+        Ok::<_, HttpError>(())
+    };
+    let timed_out = |_| {
+        let text = format!("the request body was not received within {} s", BODY_TIMEOUT.as_secs());
+        HttpError::new(408, text).with_header("connection", "close")
+    };
+    timeout(BODY_TIMEOUT, collect).await.map_err(timed_out)??;
+    if bytes > BODY_BYTES_MAX {
+        let text = format!(
+            "the request body exceeds the limit of {BODY_BYTES_MAX} bytes: split the messages across several requests"
+        );
+        return Err(HttpError::new(413, text));
+    }
+    Ok(if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() })
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::stream;
+
+    use super::*;
+
+    /// Uses tokio's paused clock, which advances automatically when all tasks are idle, so the test does not really
+    /// wait.
+    #[tokio::test(start_paused = true)]
+    async fn stalled_body_times_out_with_408() {
+        let some = stream::iter([Ok::<_, std::io::Error>(Bytes::from_static(b"some"))]);
+        let endless = Body::from_stream(futures_util::StreamExt::chain(some, stream::pending()));
+        assert_eq!(read_to_end(endless).await.unwrap_err().status(), 408);
+    }
+}

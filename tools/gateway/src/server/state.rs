@@ -1,0 +1,81 @@
+//! The state that the protocols of the HTTP listeners share.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use sequor_client::{Client, Kv};
+
+use super::{
+    auth::Authenticator,
+    error_response::{HttpError, error_chain},
+    per_principal_clients::{AuthenticatedUser, PerPrincipal},
+    request_body::BodyMemory,
+    watch_limit::WatchLimit,
+};
+
+/// The authenticator and the users of a gateway.
+#[derive(Debug)]
+pub(crate) struct GatewayState {
+    pub(crate) auth: Authenticator,
+    /// The gateway itself. Requests that need no authentication run as this user.
+    pub(crate) own_user: Arc<User>,
+    users: PerPrincipal<Arc<User>>,
+}
+
+impl GatewayState {
+    pub(crate) fn new(auth: Authenticator, client: Client, watches_max: u16) -> Self {
+        let users = PerPrincipal::new(client.config().clone());
+        let own_user = User::new(None, client, watches_max, BodyMemory::for_gateway());
+        Self { auth, own_user, users }
+    }
+
+    /// Returns the user that a request runs as. A principal's first request connects to the brokers.
+    ///
+    /// # Errors
+    /// 503 if that connection fails.
+    pub(crate) async fn user(&self, caller: Option<AuthenticatedUser>) -> Result<Arc<User>, HttpError> {
+        let own = &self.own_user;
+        let Some(AuthenticatedUser(name)) = caller else { return Ok(Arc::clone(own)) };
+
+        let build =
+            |client| User::new(Some(Arc::clone(&name)), client, own.watches.max, own.body_memory.for_user());
+        self.users.get(&name, build).await.map_err(|error| {
+            let error = error_chain(&error);
+            HttpError::unavailable(format!("nothing was done: the cluster cannot be reached: {error}"))
+        })
+    }
+}
+
+/// A principal's client, and the limits that all its requests share.
+#[derive(Debug)]
+pub(crate) struct User {
+    /// `None` for the gateway itself.
+    pub(crate) name: Option<Arc<str>>,
+    pub(crate) client: Client,
+    pub(crate) kv: Kv,
+    pub(crate) watches: WatchLimit,
+    pub(crate) body_memory: BodyMemory,
+}
+
+impl User {
+    fn new(name: Option<Arc<str>>, client: Client, watches_max: u16, body_memory: BodyMemory) -> Arc<Self> {
+        Arc::new(Self { name, kv: client.kv(), client, watches: WatchLimit::new(watches_max), body_memory })
+    }
+}
+
+/// The state that one protocol keeps for each [`User`].
+#[derive(Debug, Default)]
+pub(crate) struct PerUser<T> {
+    own: Arc<T>,
+    by_name: Mutex<HashMap<Arc<str>, Arc<T>>>,
+}
+
+impl<T: Default> PerUser<T> {
+    pub(crate) fn get(&self, user: &User) -> Arc<T> {
+        let Some(name) = &user.name else { return Arc::clone(&self.own) };
+        let mut by_name = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(by_name.entry(Arc::clone(name)).or_default())
+    }
+}
