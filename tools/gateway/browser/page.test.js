@@ -138,7 +138,7 @@ test("fits desktop and phone widths, and is accessible in light and dark mode", 
     await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
     // A chart is drawn only while it is visible.
     await page.setViewportSize({ width, height: 6000 });
-    await page.waitForFunction(() => document.querySelectorAll("canvas").length === 4);
+    await page.waitForFunction(() => document.querySelectorAll(".plot svg:has(path[d^=M])").length === 4);
     await page.waitForFunction(() => document.documentElement.scrollWidth <= innerWidth);
     await page.setViewportSize({ width, height: 900 });
     await screenshot(`${colorScheme}-${width}`);

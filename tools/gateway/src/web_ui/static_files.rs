@@ -30,6 +30,7 @@ const FILES: &[(&str, &str)] = files![
     "format.js",
     "icon.svg",
     "keys.js",
+    "line-plot.js",
     "lists.js",
     "live.js",
     "log.js",
@@ -38,9 +39,6 @@ const FILES: &[(&str, &str)] = files![
     "sections.js",
     "style.css",
     "values.js",
-    "uplot/LICENSE",
-    "uplot/uPlot.iife.min.js",
-    "uplot/uPlot.min.css",
 ];
 
 fn file_contents(path: &str) -> Option<&'static str> {

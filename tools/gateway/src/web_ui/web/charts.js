@@ -1,12 +1,11 @@
-// Charts of the metrics since the UI was opened, drawn by uPlot. The legends show the latest values.
+// Charts of the metrics since the UI was opened. The legends show the latest values.
 
 import { byId, element, fill, set } from "./dom.js";
-import { formatTime, formatNumber, formatMs } from "./format.js";
+import { formatNumber, formatMs } from "./format.js";
+import { linePlot } from "./line-plot.js";
 
 /** At this many points, each pair is merged into its maximum, so that peaks survive downsampling. */
 const POINTS_MAX = 1200;
-/** Minimum span of the time axis, in seconds. */
-const SECONDS_MIN = 30;
 /** A series has a gap if two polls are more than this many seconds apart. */
 const GAP_S = 5;
 /** Minimum time over which the throughput is measured. Polls are more frequent when the leader changes. */
@@ -14,28 +13,22 @@ const RATE_WINDOW_MIN_MS = 800;
 /** Maximum number of consumer groups in the lag chart. Those with the largest lag are shown. */
 const GROUPS_MAX = 5;
 
-const short = new Intl.NumberFormat("en-US", { notation: "compact", maximumSignificantDigits: 3 });
-const formatTick = (seconds) => formatTime(1000 * seconds);
-const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
-
 class Chart {
   #times = [];
   /** The values of each series, by name. */
   #values = new Map();
-  #plot = null;
   #isVisible = false;
 
   constructor(id, format, emptyText) {
-    Object.assign(this, { format, legend: element("p", "legend"), canvas: element("div", "plot") });
+    Object.assign(this, { format, legend: element("p", "legend"), plot: element("div", "plot") });
     this.placeholder = element("p", "empty", emptyText);
-    this.canvas.ariaHidden = "true";
-    byId(id).append(this.legend, this.canvas, this.placeholder);
+    this.plot.ariaHidden = "true";
+    byId(id).append(this.legend, this.plot, this.placeholder);
     new IntersectionObserver((changes) => {
       this.#isVisible = changes.at(-1).isIntersecting;
       this.#draw();
-    }).observe(this.canvas);
-    new ResizeObserver(() => this.#plot?.setSize(this.#size())).observe(this.canvas);
-    matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.#rebuild());
+    }).observe(this.plot);
+    new ResizeObserver(() => this.#draw()).observe(this.plot);
   }
 
   has(name) {
@@ -56,9 +49,8 @@ class Chart {
     const entry = (name, at) => element("span", "", element("i", `swatch series-${at}`), latest(name), ` ${name}`);
     fill(this.legend, [...this.#values.keys()].map(entry));
     set(this.placeholder, { hidden: now.size > 0 });
-    set(this.canvas, { hidden: now.size === 0 });
-    if (isSame) this.#draw();
-    else this.#rebuild();
+    set(this.plot, { hidden: now.size === 0 });
+    this.#draw();
   }
 
   #push(time, now) {
@@ -72,47 +64,10 @@ class Chart {
     }
   }
 
-  #size() {
-    return { width: this.canvas.clientWidth, height: this.canvas.clientHeight };
-  }
-
-  #rebuild() {
-    this.#plot?.destroy();
-    this.#plot = null;
-    this.#draw();
-  }
-
   #draw() {
     if (!this.#isVisible || document.hidden || this.#values.size === 0) return;
-    const data = [this.#times, ...this.#values.values()];
-    if (this.#plot) this.#plot.setData(data);
-    else this.#plot = new uPlot(this.#options(), data, this.canvas);
-  }
-
-  #options() {
-    const axis = { stroke: colour("faint"), font: "11px system-ui, sans-serif", ticks: { show: false } };
-    const line = (_, at) => {
-      const stroke = colour(`series-${at}`);
-      // A value between two gaps has no line, so it is drawn as a point.
-      const ifAlone = (value, at, all) => (value !== null && (all[at - 1] ?? all[at + 1]) == null ? at : []);
-      const alone = (plot, series) => plot.data[series].flatMap(ifAlone);
-      return { stroke, width: 2, points: { show: false, filter: alone, size: 5, fill: stroke } };
-    };
-    return {
-      ...this.#size(),
-      legend: { show: false },
-      cursor: { show: false },
-      padding: [8, 26, 0, 0],
-      scales: {
-        x: { range: (_, from, until) => [Math.min(from, until - SECONDS_MIN), until] },
-        y: { range: (_, __, max) => [0, Math.max(1, 1.15 * max)] },
-      },
-      axes: [
-        { ...axis, grid: { show: false }, size: 28, space: 80, values: (_, all) => all.map(formatTick) },
-        { ...axis, grid: { stroke: colour("line"), width: 1 }, size: 42, values: (_, all) => all.map(short.format) },
-      ],
-      series: [{}, ...[...this.#values.keys()].map(line)],
-    };
+    const { clientWidth, clientHeight } = this.plot;
+    this.plot.replaceChildren(linePlot(clientWidth, clientHeight, this.#times, [...this.#values.values()]));
   }
 }
 
