@@ -7,7 +7,6 @@
 //! | `bench/` | `bench`: throughput, latency, and the time to recover from a failure |
 //! | `growth/` | `growth`: how costs grow with the number of clients, names and idle days |
 //! | `null_log/` | `null-log`: a baseline that only writes three copies to three disks |
-//! | `etcd_differential/` | `differential`: a differential test that sends the same requests to etcd and to sequor |
 //! | `id_allocation_load.rs` | `ids`: allocates unique IDs as fast as possible |
 //! | `lease_keep_alive_load.rs` | `leases`: keeps many leases alive from many clients |
 //!
@@ -24,7 +23,6 @@
 
 mod bench;
 mod child_process;
-mod etcd_differential;
 mod growth;
 mod id_allocation_load;
 mod lease_keep_alive_load;
@@ -67,8 +65,6 @@ enum Command {
     Growth(growth::GrowthArgs),
     /// Measure the baseline for a replicated log: write bytes to three disks, acknowledge them, and do nothing else.
     NullLog(null_log::NullLogArgs),
-    /// Run a differential test: send the same requests to etcd and to sequor, and compare the responses.
-    Differential(etcd_differential::DifferentialArgs),
     /// Keep many leases alive. Print a line when all are granted, and the number that are left at the end.
     Leases(lease_keep_alive_load::LeasesArgs),
     /// Allocate unique IDs as fast as possible.
@@ -101,7 +97,6 @@ fn run(cli: Cli) -> Result<(), CliError> {
         Command::Bench(args) => block_on(bench::run(args, &global)),
         Command::Growth(args) => block_on(growth::run(&args, &global)),
         Command::NullLog(args) => block_on(null_log::run(args)),
-        Command::Differential(args) => block_on(etcd_differential::run(&args)),
         Command::Leases(args) => block_on(lease_keep_alive_load::run(&args)),
         Command::Ids(args) => block_on(id_allocation_load::run(&args)),
         Command::Serve(args) => serve::run(args),

@@ -1,6 +1,4 @@
-//! A gRPC client for the few calls of etcd's API that the loads need. Its messages have only the fields in use.
-//!
-//! The JSON client of `sequor-lab differential` would not do: etcd translates JSON to gRPC, which adds to its CPU time.
+//! A gRPC client for the few calls of etcd's API that the loads need.
 
 use std::net::SocketAddr;
 
