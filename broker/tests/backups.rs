@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use sequor_broker::testing::{SimulatedCluster, simulate};
 use sequor_client::{
     Client, Record,
     backup::{BackupError, BackupFilePart, BackupFileReader, BackupStream},
     core::Transaction,
     protocol::{BackupChunkRequest, BackupChunkResponse, Op, TrimRequest},
 };
+use sequor_sim::{SimulatedCluster, simulate};
 use sequor_wal::{Checkpoint, EntryId, deserialize_entries};
 use tokio::time::sleep;
 

@@ -3,11 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use sequor_broker::testing::simulate;
 use sequor_client::{
     Client, Config, KeyRange, Offset, Record, RecordFilter, TailError, Transaction, WatchEvent, WatchRequest,
     WriteOutcome, protocol::batch::BatchBuilder,
 };
+use sequor_sim::simulate;
 use tokio::time::{sleep, timeout};
 
 use crate::record_helpers::{append, enqueue, numbered_values, open, read, read_with_times};

@@ -2,12 +2,12 @@
 
 use std::{num::NonZeroU32, pin::pin, time::Duration};
 
-use sequor_broker::testing::simulate;
 use sequor_client::{
     ConsumerError, LockError,
     protocol::{FenceScope, Rejection},
 };
 use sequor_jobs::{HostIdentity, JobsExt};
+use sequor_sim::simulate;
 use tokio::time::{sleep, timeout};
 
 use crate::outages::{Outage, for_each_outage};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use sequor_broker::testing::{SimulatedCluster, simulate};
 use sequor_client::{Client, Consumer, ConsumerError, Offset, Record, TailRecord};
+use sequor_sim::{SimulatedCluster, simulate};
 use tokio::time::{sleep, timeout};
 
 use crate::{

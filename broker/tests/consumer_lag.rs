@@ -4,11 +4,11 @@ use std::{num::NonZeroU32, time::Duration};
 
 use proptest::prelude::RngExt as _;
 use rand_chacha::{ChaCha8Rng, rand_core::SeedableRng as _};
-use sequor_broker::testing::simulate;
 use sequor_client::{
     Client, Consumer, ConsumerBuilder, ConsumerError, Record,
     protocol::{Offset, RecordFilter, Rejection},
 };
+use sequor_sim::simulate;
 use tokio::time::{sleep, timeout};
 
 use crate::record_helpers::trim_as_retention;

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use sequor_broker::testing::{SimulatedCluster, simulate};
 use sequor_client::{
     CasResult, IdAllocationError, IdGenerator, IdGeneratorStatus, IdReservation,
     protocol::{ProducerId, Rejection, Revision},
 };
+use sequor_sim::{SimulatedCluster, simulate};
 use tokio::{task::JoinSet, time::sleep};
 
 const CALLERS: u64 = 200;

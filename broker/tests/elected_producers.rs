@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use sequor_broker::testing::simulate;
 use sequor_client::{
     AppendError, Client, Config, ElectionError, Record,
     protocol::{FenceScope, Sequence},
 };
+use sequor_sim::simulate;
 use tokio::time::{sleep, timeout};
 
 use crate::{

@@ -3,11 +3,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use sequor_broker::testing::{Cluster, ClusterError, SimulatedCluster, simulate};
+use sequor_broker::testing::{Cluster, ClusterError};
 use sequor_client::{
     AppendError, Client,
     protocol::{BrokerId, BrokerStatus, Offset, RaftRole, Sequence},
 };
+use sequor_sim::{SimulatedCluster, simulate};
 
 use crate::{
     harness::run_with_timeout,

@@ -4,10 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use raft::eraftpb::MessageType;
-use sequor_broker::{
-    core::{RequestOrigin, StreamId},
-    testing::{SimulatedCluster, simulate},
-};
+use sequor_broker::core::{RequestOrigin, StreamId};
 use sequor_client::{
     Client, KeyRange, Record, WatchEvent, WatchRequest,
     protocol::{
@@ -15,6 +12,7 @@ use sequor_client::{
         SubscribeRequest,
     },
 };
+use sequor_sim::{SimulatedCluster, simulate};
 use tokio::time::{sleep, timeout};
 
 use crate::manual_cluster::*;

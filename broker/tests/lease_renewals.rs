@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use sequor_broker::testing::{SimulatedCluster, simulate};
 use sequor_client::{
     Client,
     protocol::{
@@ -11,6 +10,7 @@ use sequor_client::{
         ReadConsistency, SessionPurpose,
     },
 };
+use sequor_sim::{SimulatedCluster, simulate};
 use tokio::time::sleep;
 
 const MINUTE: Duration = Duration::from_secs(60);

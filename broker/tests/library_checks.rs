@@ -2,7 +2,6 @@
 
 use std::{convert::Infallible, num::NonZeroU32, time::Duration};
 
-use sequor_broker::testing::simulate;
 use sequor_client::{
     AclError, AppendOnceError, CallError, Client, Config, ConnectError, ConsumerError, KeyRange, KvError,
     LockError, Op, RangeQuery, Record, Transaction, UnprocessedPolicy,
@@ -14,6 +13,7 @@ use sequor_client::{
 use sequor_jobs::{
     HostIdentity, JobRunHandle, JobsExt, RebootLockError, RetryPolicy, RunOnceError, StepEvent,
 };
+use sequor_sim::simulate;
 
 use crate::record_helpers::{append, open};
 

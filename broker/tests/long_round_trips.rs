@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use sequor_broker::testing::{NetworkProfile, SimulatedCluster, SimulationBuilder};
 use sequor_client::{
     Client, ClientStats,
     protocol::{BrokerStatus, Offset},
 };
+use sequor_sim::{NetworkProfile, SimulatedCluster, SimulationBuilder};
 
 use crate::record_helpers::{append, open};
 

@@ -5,7 +5,6 @@
 use std::{convert::Infallible, time::Duration};
 
 use futures_util::future::try_join_all;
-use sequor_broker::testing::{NetworkProfile, simulate};
 use sequor_client::{
     CallError, Client, KeyRange, Lock, Op, RangeQuery, Record, Transaction, WatchEvent, WatchRequest,
     protocol::{
@@ -14,6 +13,7 @@ use sequor_client::{
     },
 };
 use sequor_jobs::JobsExt;
+use sequor_sim::{NetworkProfile, simulate};
 use tokio::{
     sync::Barrier,
     time::{sleep, timeout},

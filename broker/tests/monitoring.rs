@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use sequor_broker::testing::{Cluster, simulate};
+use sequor_broker::testing::Cluster;
 use sequor_client::{Client, LockChangeKind, Record, protocol::FenceScope};
+use sequor_sim::simulate;
 use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sequor_broker::testing::{SimulatedCluster, SimulatedProcess, simulate};
+use sequor_sim::{SimulatedCluster, SimulatedProcess, simulate};
 use tokio::time::sleep;
 
 /// Outages that exceed the idle timeout of a connection, the TTL of a session, and the request timeout.

@@ -6,11 +6,11 @@ use std::{
     time::Duration,
 };
 
-use sequor_broker::testing::{SimulatedCluster, simulate};
 use sequor_client::{
     Client, Consumer, ConsumerError, PartitionedConsumer, Record,
     protocol::{Offset, RecordFilter},
 };
+use sequor_sim::{SimulatedCluster, simulate};
 use tokio::{task::JoinSet, time::sleep};
 
 const SECOND: Duration = Duration::from_secs(1);

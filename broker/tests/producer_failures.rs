@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use sequor_broker::testing::simulate;
 use sequor_client::{AppendError, AppendOnceError, Record, WriteOutcome, protocol::Sequence};
+use sequor_sim::simulate;
 use tokio::time::{sleep, timeout};
 
 use crate::{

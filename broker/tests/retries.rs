@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use sequor_broker::testing::{SimulatedCluster, simulate};
 use sequor_client::{
     CasResult, Client, Compare, KeyRange, Op, RangeQuery, Record, Transaction,
     protocol::{Offset, OpResult, Revision},
 };
+use sequor_sim::{SimulatedCluster, simulate};
 use tokio::time::sleep;
 
 /// Runs `write` and drops its first response. Another client runs `meanwhile` before the retry arrives.

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use sequor_broker::testing::{ClusterError, NetworkProfile, SimulatedCluster, SimulationBuilder, simulate};
+use sequor_broker::testing::ClusterError;
 use sequor_client::{
     AppendError, ConsumerError, Producer, Record,
     protocol::{BrokerId, Offset, RaftRole, RecordFilter},
 };
+use sequor_sim::{NetworkProfile, SimulatedCluster, SimulationBuilder, simulate};
 use tokio::time::sleep;
 
 use crate::record_helpers::{append, numbered_values, open, read, read_with_times};

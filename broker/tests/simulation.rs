@@ -7,7 +7,7 @@
 
 use std::{ops::Range, thread, time::Instant};
 
-use sequor_broker::sim::{FaultProfile, SimulationSummary, run, shrink};
+use sequor_sim::{FaultProfile, SimulationSummary, run, shrink};
 
 const SEEDS: Range<u64> = 0..2;
 /// A run with at least this many seeds must cover every expected state.

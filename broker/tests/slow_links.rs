@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use sequor_broker::testing::{NetworkProfile, SimulatedCluster, simulate};
 use sequor_client::{Producer, Record, protocol::Offset};
+use sequor_sim::{NetworkProfile, SimulatedCluster, simulate};
 
 use crate::record_helpers::{append, open};
 

@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use raft::eraftpb::MessageType;
-use sequor_broker::{
-    core::{StreamId, Subscription},
-    testing::simulate,
-};
+use sequor_broker::core::{StreamId, Subscription};
 use sequor_client::protocol::{
     BrokerId, Offset, RecordFilter, Rejection, Request, RequestId, Response, SubscribeRequest, TrimRequest,
     batch::Record, stored_batch::PREFIX_BYTES,
 };
+use sequor_sim::simulate;
 
 use crate::manual_cluster::*;
 

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use sequor_broker::testing::simulate;
 use sequor_client::{
     AppendError, CallError, Client, Compare, CompareOp, ConsumerError, Offset, Record, RecordFilter,
     TailError, TailRecord, TopicRetention, Transaction, UnprocessedPolicy,
     core::{NotAppliedError, SubscriptionFailure},
     protocol::{FenceScope, Rejection, Sequence, TopicError},
 };
+use sequor_sim::simulate;
 use tokio::time::sleep;
 
 fn record(topic: &str, value: u64) -> Record {

@@ -2,8 +2,8 @@
 
 use std::{num::NonZeroU32, time::Duration};
 
-use sequor_broker::testing::simulate;
 use sequor_client::{Consumer, ConsumerError, Offset, Record, TailRecord};
+use sequor_sim::simulate;
 use tokio::time::timeout;
 
 fn part(value: &'static str) -> Record {

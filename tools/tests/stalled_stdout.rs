@@ -129,6 +129,7 @@ pub(crate) fn production_lines() -> Vec<(PathBuf, String)> {
         "client/protocol",
         "client/transport",
         "broker",
+        "broker/sim",
         "tools",
         "tools/cli-common",
         "client/jobs",
@@ -164,7 +165,7 @@ fn no_code_bypasses_the_output_queues() {
         // Allowed exception: the library prints only in a program without a `tracing` subscriber.
         ("client/src/warning.rs", "eprintln!"),
         // Allowed exception: this output is only used in users' tests.
-        ("broker/src/testing/simulation/simulator_handle.rs", "panicked with seed"),
+        ("broker/sim/src/virtual_cluster/simulator_handle.rs", "panicked with seed"),
     ];
     let is_allowed = |path: &Path, line: &str| {
         harmless.iter().any(|word| line.contains(word))

@@ -37,7 +37,7 @@
 //!
 //! The driver submits events with the `handle_*` methods and runs one event-loop iteration. It then drains the core's
 //! outputs with the `poll_*` methods. Time is an argument, and all randomness comes from a seed. There are two drivers:
-//! `io` on a real machine, and `sim` for deterministic simulation.
+//! `io` on a real machine, and `sequor-sim` for deterministic simulation.
 //!
 //! # Halting
 //!
@@ -75,6 +75,8 @@ use sequor_state::{
 };
 use sequor_wal::{Index, Log};
 
+#[doc(hidden)]
+pub use self::panic_counts::INJECTED_PANIC_MESSAGE;
 use self::{
     applied_state::{
         indexed_state_machine::{AppliedState, AppliedView},
@@ -118,10 +120,6 @@ pub use self::{
     },
     settings::{CoreSettings, RaftTiming, RetentionPolicy},
     stats::{IoDriverStats, SocketStats},
-};
-#[cfg(feature = "sim")]
-pub(crate) use self::{
-    leader::request_queue::DecodedRequest, panic_counts::INJECTED_PANIC_MESSAGE, reads::ReadRequest,
 };
 
 /// After this many entries, the leader replaces its speculative state by a clone of the applied state. The next entry
@@ -191,7 +189,6 @@ pub struct BrokerCore {
     counters: BrokerCounters,
     request_counters: RequestCounters,
     panics: CaughtPanics,
-    #[cfg(feature = "sim")]
     injected_panics: panic_counts::InjectedPanics,
     /// When this core was created.
     started_at: MonotonicTime,
@@ -243,7 +240,6 @@ impl BrokerCore {
             counters: BrokerCounters::default(),
             request_counters: RequestCounters::default(),
             panics: CaughtPanics::default(),
-            #[cfg(feature = "sim")]
             injected_panics: panic_counts::InjectedPanics::default(),
             started_at: now,
             socket_stats: SocketStats::default(),
@@ -525,14 +521,13 @@ impl BrokerCore {
 
     /// Makes the next `count` operations with this name panic after they have modified the leader's draft. The name is
     /// that of a write request, `LeaseExpiry` or `Retention`.
-    #[cfg(feature = "sim")]
+    #[doc(hidden)]
     pub fn inject_panics(&mut self, operation: &'static str, count: u32) {
         self.injected_panics.set(operation, count);
     }
 
-    fn trigger_injected_panic(&self, _operation: &str) {
-        #[cfg(feature = "sim")]
-        self.injected_panics.trigger(_operation);
+    fn trigger_injected_panic(&self, operation: &str) {
+        self.injected_panics.trigger(operation);
     }
 
     /// Returns the key-value view after an entry that this leader proposed. Reusing the view from evaluation avoids

@@ -57,15 +57,12 @@ impl CaughtPanics {
 
 /// Panics that a test or the simulator has scheduled: see
 /// [`BrokerCore::inject_panics`](super::BrokerCore::inject_panics).
-#[cfg(feature = "sim")]
 #[derive(Debug, Default)]
 pub(super) struct InjectedPanics(std::cell::Cell<(&'static str, u32)>);
 
 /// The message of an injected panic.
-#[cfg(feature = "sim")]
-pub(crate) const INJECTED_PANIC_MESSAGE: &str = "injected by a test";
+pub const INJECTED_PANIC_MESSAGE: &str = "injected by a test";
 
-#[cfg(feature = "sim")]
 impl InjectedPanics {
     pub(super) fn set(&self, operation: &'static str, count: u32) {
         self.0.set((operation, count));

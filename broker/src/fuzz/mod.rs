@@ -13,22 +13,21 @@
 //! | `broker_peer_stream` | `io/fuzz.rs` | a peer's streams: its hello, then its urgent and bulk messages |
 //! | `broker_core` | `core.rs` | messages to the core that no correct peer would send |
 //! | `broker_effects` | `entry_effects.rs` | entry data, applied to the state machine |
-//! | `broker_limits` | `request_limits/` | requests at the limits, with checkpoints, trims, backups and restarts |
 //! | `broker_sections` | `metadata_files.rs`, `io/fuzz.rs` | the initial configuration; pinned peer incarnations |
 //! | `broker_config` | here | the configuration file |
+//!
+//! The entry point of `broker_limits` is in `sequor-sim`, because it uses the simulator's request generator.
 
 mod core;
 mod entry_effects;
 mod metadata_files;
 mod peer_messages;
-mod request_limits;
 
 use std::path::Path;
 
 pub use entry_effects::effects;
 pub use metadata_files::sections;
 pub use peer_messages::peer_message;
-pub use request_limits::limits;
 
 pub use self::core::core;
 use crate::config::{Config, PartialConfig};
@@ -43,7 +42,6 @@ pub const TARGETS: &[BrokerFuzzTarget] = &[
     ("broker_peer_stream", peer_stream),
     ("broker_core", core),
     ("broker_effects", effects),
-    ("broker_limits", limits),
     ("broker_sections", sections),
     ("broker_config", config),
 ];

@@ -90,17 +90,19 @@ pub(super) fn statuses(states: &BrokerStates) -> BTreeMap<BrokerId, BrokerStatus
 pub(super) fn describe(states: &BrokerStates) -> String {
     let describe = |(id, state): (&BrokerId, &BrokerState)| match state {
         BrokerState::Opening => format!("broker {id} is recovering its log"),
-        BrokerState::Serving(status, _) => {
-            let BrokerStatus { role, term, leader, commit, end, .. } = &**status;
-            let leader = leader.map_or_else(|| "no leader".to_owned(), |leader| leader.to_string());
-            format!(
-                "broker {id} is {role:?} in term {term}, follows {leader}, has commit {commit} and end {end}"
-            )
-        }
+        BrokerState::Serving(status, _) => describe_status(status),
         BrokerState::Exited(_) => format!("broker {id} has exited"),
     };
     let all: Vec<_> = states.iter().map(describe).collect();
     if all.is_empty() { "no broker is running".to_owned() } else { all.join("; ") }
+}
+
+/// Formats the status of a serving broker for an error message.
+#[must_use]
+pub fn describe_status(status: &BrokerStatus) -> String {
+    let BrokerStatus { id, role, term, leader, commit, end, .. } = status;
+    let leader = leader.map_or_else(|| "no leader".to_owned(), |leader| leader.to_string());
+    format!("broker {id} is {role:?} in term {term}, follows {leader}, has commit {commit} and end {end}")
 }
 
 /// Returns whether all brokers are ready for writes.
@@ -129,7 +131,7 @@ pub(super) fn failure(states: &BrokerStates) -> Option<(BrokerId, Arc<ServeError
 
 /// Returns the leader that a majority of all `members` follows. The leader's own status is not enough, because a
 /// partitioned leader may not have stepped down yet.
-pub(super) fn leader(
+pub fn majority_leader(
     statuses: &BTreeMap<BrokerId, BrokerStatus>,
     members: usize,
     connects: impl Fn(BrokerId, BrokerId) -> bool,
@@ -175,9 +177,13 @@ mod tests {
             status(3, RaftRole::Follower, 2, 2),
         ];
         let statuses = BTreeMap::from(statuses);
-        assert_eq!(leader(&statuses, 3, |_, _| true), Some(BrokerId(2)));
-        assert_eq!(leader(&statuses, 3, |one, other| one == other), None, "all brokers are partitioned");
+        assert_eq!(majority_leader(&statuses, 3, |_, _| true), Some(BrokerId(2)));
+        assert_eq!(
+            majority_leader(&statuses, 3, |one, other| one == other),
+            None,
+            "all brokers are partitioned"
+        );
         let dead = BTreeMap::from([status(2, RaftRole::Follower, 1, 1), status(3, RaftRole::Follower, 1, 1)]);
-        assert_eq!(leader(&dead, 3, |_, _| true), None, "the leader is gone");
+        assert_eq!(majority_leader(&dead, 3, |_, _| true), None, "the leader is gone");
     }
 }

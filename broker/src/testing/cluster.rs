@@ -138,7 +138,7 @@ impl Cluster {
         self.wait_for_statuses("a leader", |statuses| {
             let awake = statuses.iter().filter(|(id, _)| !self.is_paused(**id));
             let awake = awake.map(|(id, status)| (*id, status.clone())).collect();
-            broker_statuses::leader(&awake, self.configs.len(), |one, other| {
+            broker_statuses::majority_leader(&awake, self.configs.len(), |one, other| {
                 self.network.are_connected(one, other)
             })
         })

@@ -60,8 +60,8 @@
 //! # Limitations
 //!
 //! Power failures cannot be injected: the files keep data that was written but not synced, as after a process crash. A
-//! run also takes real time, and is not reproducible. For power failures and reproducible runs, use `simulate` (feature
-//! `virtual`), a deterministic simulation of a cluster in memory and in virtual time.
+//! run also takes real time, and is not reproducible. For power failures and reproducible runs, use the crate
+//! `sequor-sim`, a deterministic simulation of a cluster in memory and in virtual time.
 //!
 //! | file | contents |
 //! |---|---|
@@ -71,7 +71,6 @@
 //! | `broker_statuses.rs` | the status of each broker |
 //! | `network_faults.rs`, `lossy_udp_socket.rs` | the rules for dropping datagrams |
 //! | `error.rs` | the errors |
-//! | `simulation/` | the simulated cluster: in memory, in virtual time |
 
 mod broker_statuses;
 mod broker_thread;
@@ -80,9 +79,7 @@ mod cluster;
 mod error;
 mod lossy_udp_socket;
 mod network_faults;
-#[cfg(feature = "virtual")]
-pub mod simulation;
 
-#[cfg(feature = "virtual")]
-pub use self::simulation::{NetworkProfile, SimulatedCluster, SimulatedProcess, SimulationBuilder, simulate};
+#[doc(hidden)]
+pub use self::broker_statuses::{describe_status, majority_leader};
 pub use self::{builder::ClusterBuilder, cluster::Cluster, error::ClusterError};

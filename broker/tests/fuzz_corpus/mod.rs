@@ -23,7 +23,9 @@ const SEED_PREFIX: &str = "seed-";
 
 fn targets() -> Vec<sequor_wal::fuzz::WalFuzzTarget> {
     let parts = [sequor_client::fuzz::TARGETS, sequor_wal::fuzz::TARGETS, sequor_broker::fuzz::TARGETS];
-    parts.concat()
+    let mut targets = parts.concat();
+    targets.push(("broker_limits", sequor_sim::fuzz::limits));
+    targets
 }
 
 /// The targets whose entry points and replay tests are in other packages.
@@ -94,6 +96,7 @@ fn every_entry_point_has_a_target_and_a_small_corpus() {
         assert!(manifest.contains(&format!("name = \"{name}\"\n")), "{name} is not in tools/fuzz/Cargo.toml");
         let source = fs::read_to_string(fuzz_dir().join(format!("fuzz_targets/{name}.rs"))).unwrap();
         let (package, entry) = name.split_once('_').unwrap();
+        let package = if name == "broker_limits" { "sim" } else { package };
         let call = format!("sequor_{package}::fuzz::{entry}(data)");
         assert!(EXTERNAL_TARGETS.contains(&name.as_str()) || source.contains(&call), "{source}");
     }

@@ -21,12 +21,12 @@ use std::{
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use sequor_broker::testing::{SimulatedCluster, SimulatedProcess, simulate};
 use sequor_client::{
     Client, Config, Consumer, ConsumerBuilder, ConsumerError, KvError, Lease, Record,
     protocol::{FenceScope, Offset, ProducerId, TrimRequest},
 };
 use sequor_jobs::{InterruptedRunPolicy, MissedRunPolicy, Schedule, ScheduleClient, ScheduledRunOutcome};
+use sequor_sim::{SimulatedCluster, SimulatedProcess, simulate};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},

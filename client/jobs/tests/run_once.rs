@@ -13,7 +13,6 @@ use std::{
 };
 
 use futures_util::future::try_join_all;
-use sequor_broker::testing::{NetworkProfile, simulate};
 use sequor_client::{
     Client, KeyRange, RangeQuery,
     protocol::{GetStatusRequest, KeepAliveRequest},
@@ -22,6 +21,7 @@ use sequor_jobs::{
     DeletedTasks, JobsExt, RunOnceAttempt, RunOnceBuilder, RunOnceClaimResult, RunOnceError, RunOnceOutput,
     TaskAction, TaskResolution, TaskResult, TaskUpdateError, WorkOutcome, delete_tasks, unknown_tasks,
 };
+use sequor_sim::{NetworkProfile, simulate};
 use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use sequor_broker::testing::simulate;
 use sequor_jobs::{
     CronExpr, InterruptedRunPolicy, MissedRunPolicy, OverlappingRunPolicy, Schedule, ScheduleClient,
     ScheduleError, ScheduledRunOutcome,
 };
+use sequor_sim::simulate;
 
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 3_600_000;

@@ -13,9 +13,9 @@ use std::{
 };
 
 use jiff::{Timestamp, civil::DateTime};
-use sequor_broker::testing::{SimulatedCluster, SimulatedProcess, SimulationBuilder};
 use sequor_client::{Client, Consumer, ConsumerError, Record};
 use sequor_jobs::{MissedRunPolicy, Schedule, ScheduleClient, ScheduledRunOutcome};
+use sequor_sim::{SimulatedCluster, SimulatedProcess, SimulationBuilder};
 use tokio::time::sleep;
 
 const HOUR: Duration = Duration::from_secs(3600);

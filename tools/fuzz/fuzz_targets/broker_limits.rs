@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| sequor_broker::fuzz::limits(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| sequor_sim::fuzz::limits(data));

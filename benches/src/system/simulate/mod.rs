@@ -22,13 +22,13 @@ use std::{
 
 use clap::{ValueEnum, builder::RangedU64ValueParser};
 use indicatif::{ProgressBar, ProgressStyle};
-use sequor_broker::sim::{self, InvariantViolation};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     global_flags::{OutputFormat, number},
     signals::{ShutdownSignal, ShutdownSignalListener},
     terminal::buffered_stdout,
 };
+use sequor_sim::InvariantViolation;
 use tokio::task::{self, JoinError};
 
 use self::{
@@ -99,7 +99,7 @@ pub(crate) enum FaultProfileArg {
     Quiet,
 }
 
-impl From<FaultProfileArg> for sim::FaultProfile {
+impl From<FaultProfileArg> for sequor_sim::FaultProfile {
     fn from(profile: FaultProfileArg) -> Self {
         match profile {
             FaultProfileArg::Swarm => Self::Swarm,
@@ -134,7 +134,7 @@ fn violation_message(seed: u64, profile: FaultProfileArg, what: &str) -> String 
 }
 
 pub(crate) async fn run(args: SimulateArgs) -> Result<(), CliError> {
-    let profile: sim::FaultProfile = args.profile.into();
+    let profile: sequor_sim::FaultProfile = args.profile.into();
     let (start, seeds) = args.replay.map_or((args.start, args.seeds), |seed| (seed, 1));
     let end = start.checked_add(seeds).ok_or_else(|| {
         CliExitCode::Usage.because(format!(
@@ -159,7 +159,7 @@ pub(crate) async fn run(args: SimulateArgs) -> Result<(), CliError> {
         Some((seed, violation)) => Some(shrink(seed, profile, violation, &mut signals).await),
         None => None,
     };
-    let script = args.replay.map(|seed| sim::fault_schedule(seed, profile).lines().collect());
+    let script = args.replay.map(|seed| sequor_sim::fault_schedule(seed, profile).lines().collect());
     let report =
         SimulationReport { start, profile, passed: done, took, total, fault_schedule: script, failure };
     buffered_stdout::print_best_effort(&match args.output {
@@ -183,7 +183,7 @@ pub(crate) async fn run(args: SimulateArgs) -> Result<(), CliError> {
 /// in progress.
 async fn run_seeds(
     seeds: Range<u64>,
-    profile: sim::FaultProfile,
+    profile: sequor_sim::FaultProfile,
     threads: NonZeroUsize,
     bar: &ProgressBar,
     signals: &mut ShutdownSignalListener,
@@ -211,7 +211,7 @@ async fn run_seeds(
 /// interrupts the search.
 async fn shrink(
     seed: u64,
-    profile: sim::FaultProfile,
+    profile: sequor_sim::FaultProfile,
     violation: InvariantViolation,
     signals: &mut ShutdownSignalListener,
 ) -> FailingSeed {

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, panic, time::Duration};
 
-use sequor_broker::sim::{self, FaultProfile, InvariantViolation, SimulationSummary};
 use sequor_cli_common::terminal::{
     humanize::{format_count, format_thousands},
     table::{RowStyle, Table},
 };
+use sequor_sim::{FaultProfile, InvariantViolation, SimulationSummary};
 use serde::Serialize;
 
 /// The results of a simulation run: totals, state coverage, and the failing seed if there is one.
@@ -44,7 +44,7 @@ impl FailingSeed {
         // If the violation is a panic, its location has already been printed once. Silence the repeats.
         let hook = panic::take_hook();
         panic::set_hook(Box::new(|_| {}));
-        let shrunk = sim::shrink(seed, profile);
+        let shrunk = sequor_sim::shrink(seed, profile);
         panic::set_hook(hook);
         match shrunk {
             Ok((script, still)) => {
@@ -65,7 +65,7 @@ impl FailingSeed {
     /// Describes a failing seed with all of its faults.
     pub(super) fn unshrunk(seed: u64, profile: FaultProfile, violation: &InvariantViolation) -> Self {
         let description = violation.to_string();
-        let script = sim::fault_schedule(seed, profile).lines().collect();
+        let script = sequor_sim::fault_schedule(seed, profile).lines().collect();
         Self {
             seed,
             shrunk_violation: description.clone(),

@@ -11,7 +11,7 @@ use std::{
 };
 
 use indicatif::ProgressBar;
-use sequor_broker::sim::{self, FaultProfile, InvariantViolation, SimulationSummary};
+use sequor_sim::{FaultProfile, InvariantViolation, SimulationSummary};
 
 /// The combined results of all seeds that were run.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ pub(super) fn run(
                     let Ok(seed) = next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take) else {
                         return;
                     };
-                    let outcome = sim::run(seed, profile);
+                    let outcome = sequor_sim::run(seed, profile);
                     if outcome.is_err() {
                         stop.store(true, Ordering::Relaxed);
                     }

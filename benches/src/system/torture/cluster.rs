@@ -8,7 +8,6 @@ use std::{
 use rand::{RngExt as _, seq::SliceRandom as _};
 use rand_chacha::ChaCha8Rng;
 use rustix::process::Signal;
-use sequor_broker::consistency_check::HistoryEvent;
 use sequor_cli::local_cluster::{
     cluster::{LocalCluster, POLL_INTERVAL, wait_for_leader},
     network_emulator::UdpProxy,
@@ -18,6 +17,7 @@ use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
 };
 use sequor_client::{Client, Config, protocol::BrokerId};
+use sequor_sim::consistency_check::HistoryEvent;
 use tokio::time::sleep;
 
 use super::{disk_images::BrokerDisks, leak_detection::ProcessResourceUsage, writer_workload::WorkloadState};

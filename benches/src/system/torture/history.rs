@@ -4,7 +4,7 @@
 //! {"at_us":15302,"event":"invoked","id":7,"producer":"writer-1","epoch":2,"first":40,"count":10,"digest":"00f1…"}
 //! ```
 //!
-//! `sequor_broker::consistency_check` defines the events and the checker. Events are appended under a lock, so the
+//! `sequor_sim::consistency_check` defines the events and the checker. Events are appended under a lock, so the
 //! order of the lines is the order in which this process observed them.
 
 use std::{
@@ -15,11 +15,11 @@ use std::{
     time::Instant,
 };
 
-use sequor_broker::consistency_check::{HistoryCheckResult, HistoryChecker, HistoryEvent};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, cannot},
     terminal::sanitize::sanitize_path,
 };
+use sequor_sim::consistency_check::{HistoryCheckResult, HistoryChecker, HistoryEvent};
 use serde::{Deserialize, Serialize};
 
 /// Size of the I/O buffer in bytes.
@@ -156,7 +156,7 @@ fn file_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> CliE
 
 #[cfg(test)]
 mod tests {
-    use sequor_broker::consistency_check::{BatchSummary, GuaranteeViolation, OffsetRange, RecordDigest};
+    use sequor_sim::consistency_check::{BatchSummary, GuaranteeViolation, OffsetRange, RecordDigest};
 
     use super::*;
 

@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use sequor_broker::consistency_check::{
+use sequor_client::{Client, Config, KeyRange, Kv, KvError, RangeQuery, WatchEvent, WatchRequest};
+use sequor_sim::consistency_check::{
     HistoryEvent, KEYS_PREFIX, KvHistoryEvent, KvHistoryRequest, to_key_value_pair,
 };
-use sequor_client::{Client, Config, KeyRange, Kv, KvError, RangeQuery, WatchEvent, WatchRequest};
 use tokio::time::{sleep, timeout};
 
 use super::writer_workload::WorkloadState;

@@ -9,7 +9,6 @@
 
 use std::{convert::Infallible, path::Path};
 
-use sequor_broker::consistency_check::{BatchSummary, LogEventConverter, RecordDigest};
 use sequor_cli::broker_errors::to_failure;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, cannot},
@@ -19,6 +18,7 @@ use sequor_client::{
     Record,
     protocol::{BrokerId, Offset, batch::Batch},
 };
+use sequor_sim::consistency_check::{BatchSummary, LogEventConverter, RecordDigest};
 use sequor_state::{
     cluster::initial_state::InitialClusterConfig, entry_effects::EntryEffectIter, state_machine::StateMachine,
 };

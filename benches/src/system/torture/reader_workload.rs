@@ -9,13 +9,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use sequor_broker::consistency_check::{BatchSummary, HistoryEvent};
 use sequor_cli_common::exit_codes::{CliError, CliExitCode};
 use sequor_client::{
     Client, Config, Tail, TailBatch, TailError,
     core::SubscriptionFailure,
     protocol::{Offset, Rejection},
 };
+use sequor_sim::consistency_check::{BatchSummary, HistoryEvent};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},

@@ -1,8 +1,8 @@
 //! The records that the writers append. The producer name and the sequence number determine the content, so a retry
 //! always sends the same record.
 
-use sequor_broker::consistency_check::RecordDigest;
 use sequor_client::protocol::batch::BatchBuilder;
+use sequor_sim::consistency_check::RecordDigest;
 
 /// Maximum length in bytes of the padding after the producer name and the sequence number.
 const PADDING_MAX: usize = 24;

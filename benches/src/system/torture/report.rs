@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use sequor_broker::consistency_check::{HistoryCheckResult, HistoryStats};
 use sequor_cli::local_cluster::network_emulator::TrafficStats;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     terminal::humanize::{format_count, format_thousands, time},
 };
+use sequor_sim::consistency_check::{HistoryCheckResult, HistoryStats};
 use serde::Serialize;
 
 use super::leak_detection::ProcessResourceUsage;

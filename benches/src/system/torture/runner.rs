@@ -13,7 +13,6 @@ use std::{
 
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use sequor_broker::consistency_check::HistoryEvent;
 use sequor_cli::local_cluster::{
     cluster::{LocalCluster, connect},
     network_emulator::UdpProxy,
@@ -21,6 +20,7 @@ use sequor_cli::local_cluster::{
 };
 use sequor_cli_common::{exit_codes::CliError, free_ports::free_addresses, global_flags::GlobalArgs};
 use sequor_client::{Config, protocol::Offset};
+use sequor_sim::consistency_check::HistoryEvent;
 use tokio::{sync::watch, task::JoinSet};
 
 use super::{

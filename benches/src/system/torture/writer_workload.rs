@@ -24,13 +24,13 @@ use std::{
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use sequor_broker::consistency_check::{HistoryEvent, OffsetRange};
 use sequor_cli_common::exit_codes::{CliError, CliExitCode};
 use sequor_client::{
     AckFuture, AppendAck, AppendError, Client, Config, Producer,
     core::NotAppliedError,
     protocol::{Epoch, ProducerId, Rejection, ResolveResponse, Sequence},
 };
+use sequor_sim::consistency_check::{HistoryEvent, OffsetRange};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},

@@ -129,7 +129,7 @@ impl BrokerCore {
     }
 
     /// Starts a new segment with the next entry.
-    pub(crate) fn roll_segment(&mut self) {
+    pub fn roll_segment(&mut self) {
         self.replica.log_mut().roll_segment();
     }
 

@@ -37,7 +37,7 @@ pub(in crate::core) struct QueuedRequest {
 
 /// A decoded request, classified as a write or a read.
 #[derive(Clone, Debug)]
-pub(crate) enum DecodedRequest {
+pub(in crate::core) enum DecodedRequest {
     /// A request that may change the state.
     Write(Operation),
     /// A read-only request.
@@ -50,7 +50,7 @@ impl DecodedRequest {
     /// # Errors
     ///
     /// Returns a [`Rejection`] if the request is invalid regardless of the state.
-    pub(crate) fn decode(request: Request) -> Result<Self, Rejection> {
+    pub(in crate::core) fn decode(request: Request) -> Result<Self, Rejection> {
         Ok(Operation::from_request(request)?.map_or_else(|read| Self::Read(read.into()), Self::Write))
     }
 

@@ -35,7 +35,7 @@ pub(super) use disk_reads::DiskReadWaiter;
 use disk_reads::PendingDiskReads;
 pub use disk_reads::{DiskReadCompletion, DiskReadTask};
 use read_queue::ReadQueue;
-pub(crate) use read_request::ReadRequest;
+pub(in crate::core) use read_request::ReadRequest;
 pub(super) use read_result::{DiskReadRetries, ReadResult};
 use sequor_protocol::{GetEndRequest, OffsetSpec, Request, RequestId, Response, SubscribeRequest, Timeline};
 use sequor_state::{

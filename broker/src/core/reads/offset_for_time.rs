@@ -32,7 +32,7 @@ const WALL_TIME_RANGE: Range<usize> = WALL_TIME_OFFSET..WALL_TIME_OFFSET + size_
 
 /// The state of a resumable search by time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TimestampSearch {
+pub(in crate::core) struct TimestampSearch {
     time_ms: u64,
     /// The lower bound of the search: no entry before this index contains the record.
     lower_index: Index,

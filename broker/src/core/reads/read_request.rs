@@ -7,7 +7,7 @@ use super::{offset_for_time::TimestampSearch, topic_offset_search::TopicOffsetSe
 
 /// A request that does not change the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ReadRequest {
+pub(in crate::core) enum ReadRequest {
     /// A read-only protocol request.
     Plain(Request),
     /// A search for the first record written at or after a point in time.

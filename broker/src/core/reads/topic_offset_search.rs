@@ -12,7 +12,7 @@ use crate::core::{
 
 /// The state of a resumable search in a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TopicOffsetSearch {
+pub(in crate::core) struct TopicOffsetSearch {
     pub(super) topic: String,
     at: OffsetSpec,
     reader: ChainReader,

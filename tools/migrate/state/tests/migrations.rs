@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use sequor_broker::testing::simulate;
 use sequor_client::{CallError, KeyRange, LockError, RangeQuery, protocol::Rejection};
 use sequor_jobs::{CHUNKED_VALUE_BYTES_MAX, JobRunHandle, StepEvent, StepState, runs};
 use sequor_migrate_state::{MigrationEvent, MigrationScript, Migrator, MigratorError, RegisteredDatabase};
+use sequor_sim::simulate;
 use tokio::time::{Instant, sleep};
 
 const TTL: Duration = Duration::from_secs(10);

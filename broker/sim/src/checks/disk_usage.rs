@@ -1,0 +1,81 @@
+//! Checks a broker that has finished freeing space: it can be the source of a snapshot and of a backup, and its log is
+//! within the bound of `docs/operations.md`.
+//!
+//! The checker reads the broker's files and the entries of the whole run. It does not use the broker's pins.
+
+use bytes::Bytes;
+use sequor_broker::core::{BrokerCore, applied_state::snapshot::Snapshot};
+use sequor_protocol::LogPinHolder;
+use sequor_state::{
+    entry_effects::{EntryEffect, EntryEffectIter},
+    topics::extent::Extent,
+};
+use sequor_wal::{Checkpoint, disk::memory::MemoryDisk};
+
+use super::invariants::{InvariantViolation, violated};
+
+/// The resolution of the brokers' sparse indexes, in bytes.
+const INDEX_RESOLUTION_BYTES: u64 = 64 << 10;
+/// Upper bound for the key or name of a value or extent, with its header, in bytes.
+const ITEM_OVERHEAD_BYTES: u64 = 64;
+
+/// Checks that the files of a broker hold a snapshot and a backup.
+pub(crate) fn check_transfer_source(core: &BrokerCore, disk: &MemoryDisk) -> Result<(), InvariantViolation> {
+    let first = core.log().first_index();
+    // A simulated broker has no file for the initial checkpoint.
+    if first == 1 && Checkpoint::list(disk).is_ok_and(|all| all.is_empty()) {
+        return Ok(());
+    }
+    for (purpose, found) in [("snapshot", Snapshot::newest(disk)), ("backup", Snapshot::oldest(disk, first))]
+    {
+        if !matches!(found, Ok(Some(_))) {
+            return violated(format!("broker {} cannot serve a {purpose}: {found:?}", core.status().id));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a broker has nothing left to free. A transfer or a full disk may keep it from doing so.
+pub(crate) fn has_finished_reclaiming(core: &BrokerCore) -> bool {
+    let status = core.retention_status();
+    let is_held =
+        status.pins.iter().any(|pin| matches!(pin.holder, LogPinHolder::Snapshot(_) | LogPinHolder::Backup));
+    !status.is_reclaiming && !is_held && core.limiting_resource().is_none()
+}
+
+/// Checks that the trimmed part of a broker's log is at most twice the data that must stay, apart from rounding.
+/// `archive` has the data of all entries from index 1 on.
+pub(crate) fn check_disk_bound(core: &BrokerCore, archive: &[Bytes]) -> Result<(), InvariantViolation> {
+    let state = core.state();
+    let mut history_bytes = 0;
+    let mut log_bytes = 0;
+    let mut trimmed_bytes = 0;
+    for (index, data) in (1..=core.applied_index()).zip(archive) {
+        for effect in EntryEffectIter::open(data.clone()).into_iter().flatten().flatten() {
+            let change = effect.key_changes().filter(|change| change.prev_revision >= state.kv().oldest());
+            history_bytes += change.map_or(0, |change| change.bytes() as u64);
+            if matches!(effect, EntryEffect::Append(done) if done.assignment.offset < state.first()) {
+                trimmed_bytes = log_bytes;
+            }
+        }
+        if index >= core.log().first_index() {
+            log_bytes += data.len() as u64;
+        }
+    }
+    let values = state.kv().iter_oldest_from(Bytes::new());
+    let values =
+        values.filter_map(|(key, version)| Some(key.len() as u64 + u64::from(version?.location()?.bytes)));
+    let extents = state.topics().iter_from("").flat_map(|(_, topic)| topic.extents_from(topic.first()));
+    let extents = extents.filter(|extent| extent.first_log_offset < state.first()).map(Extent::bytes);
+    let promised_bytes =
+        history_bytes + values.chain(extents).map(|bytes| bytes + ITEM_OVERHEAD_BYTES).sum::<u64>();
+    let bound = 2 * promised_bytes + 2 * core.log().settings().segment_bytes + INDEX_RESOLUTION_BYTES;
+    if trimmed_bytes > bound {
+        return violated(format!(
+            "broker {} keeps {trimmed_bytes} bytes of trimmed log for {promised_bytes} bytes that must stay: {:?}",
+            core.status().id,
+            core.retention_status()
+        ));
+    }
+    Ok(())
+}

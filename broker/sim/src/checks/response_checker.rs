@@ -1,0 +1,499 @@
+//! Checks every response of a broker against the log.
+//!
+//! For each request, the checker records the commit index when the request arrived and when the response was sent.
+//! After the run, it replays the log into a state machine, which must produce exactly the recorded response at some
+//! index between the two. The checker therefore needs no code for specific operations.
+//!
+//! The checker also verifies that a broker responds to every request on a live connection, and that a client, which
+//! relies on this, sends no batch twice on one connection.
+//!
+//! The checker replays the log with the brokers' own state machine, so it cannot find a bug in that state machine.
+//! `broker/tests/state_machine/reference_models.rs` finds such bugs by comparing the operations with a simple model.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt::Display,
+};
+
+use bytes::Bytes;
+use sequor_broker::core::{OutgoingResponse, RequestOrigin, StreamId};
+use sequor_protocol::{
+    GetEndRequest, OffsetSpec, ReadConsistency, Rejection, Request, RequestId, RequestMetadata, Response,
+    RetryClass, Timeline, Token,
+};
+use sequor_state::{
+    cluster::authorization::{Principal, bind_to_principal},
+    entry_effects::{Commit, EntryEffect, EntryEffectIter},
+    ops::{self, AppendOp, ReadContext},
+    state_machine::{EvaluationResult, Operation, StateMachine},
+};
+use sequor_wal::Index;
+
+use super::invariants::{InvariantViolation, violated};
+
+/// The state is round-tripped through a checkpoint after this many entries.
+const CHECKPOINT_INTERVAL: Index = 64;
+
+/// Records requests and their responses, and checks them against the log at the end of a run.
+#[derive(Debug, Default)]
+pub(crate) struct ResponseChecker {
+    pending: BTreeMap<(StreamId, RequestId), PendingRequest>,
+    completed: Vec<CompletedRequest>,
+    /// Set if a broker failed to reject an invalid request. Describes the response that it sent instead.
+    invalid_response: Option<String>,
+}
+
+/// The log indexes at the time when a request reached a broker.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ArrivalIndexes {
+    /// The last entry that this broker had applied.
+    pub(crate) applied: Index,
+    /// The last entry that any broker knew to be committed. The response must not reflect an older state.
+    pub(crate) committed: Index,
+}
+
+#[derive(Debug)]
+struct PendingRequest {
+    request: Request,
+    tokens: Vec<Token>,
+    arrival: ArrivalIndexes,
+    /// Whether the request must have a response by the end of the run.
+    is_due: bool,
+}
+
+/// A request, classified as a write or a read.
+#[derive(Debug)]
+enum DecodedRequest {
+    Write(Operation),
+    Read(Request),
+}
+
+impl DecodedRequest {
+    fn decode(request: Request) -> Result<Self, Rejection> {
+        Ok(Operation::from_request(request)?.map_or_else(Self::Read, Self::Write))
+    }
+}
+
+#[derive(Debug)]
+struct CompletedRequest {
+    request: DecodedRequest,
+    tokens: Vec<Token>,
+    response: Response,
+    arrival: ArrivalIndexes,
+    /// The responding broker's commit index when it sent the response.
+    response_commit_index: Index,
+    /// The log time when the response was sent. It matters because old revisions are compacted as time passes, even
+    /// between entries.
+    log_time_ms: u64,
+}
+
+impl ResponseChecker {
+    /// Records that a request has reached a broker.
+    pub(crate) fn record_request(
+        &mut self,
+        caller: RequestOrigin,
+        context: &RequestMetadata,
+        request: &Request,
+        mut arrival: ArrivalIndexes,
+    ) {
+        if context.reads == ReadConsistency::Stale {
+            // A stale read may lag behind the commit index. The history checker verifies that it is recent enough for
+            // the client's session.
+            arrival.committed = 0;
+        }
+        // All clients of a simulation are administrators.
+        let request = bind_to_principal(&Principal::administrator(), request.clone());
+        let pending = PendingRequest { request, tokens: context.tokens.clone(), arrival, is_due: false };
+        let key = (caller.stream, caller.id);
+        if self.pending.insert(key, pending).is_some() {
+            // The request ID is already in flight, so the two responses could not be told apart: check neither. The
+            // client library never reuses such an ID.
+            self.pending.remove(&key);
+        }
+    }
+
+    /// Checks that no copy of a newly arrived batch is waiting for its response on the same stream.
+    ///
+    /// # Errors
+    /// Fails if there is such a copy.
+    pub(crate) fn check_not_resent(
+        &self,
+        stream: StreamId,
+        request: &Request,
+    ) -> Result<(), InvariantViolation> {
+        let Request::Append(append) = request else { return Ok(()) };
+        let mut pending = self.pending.range((stream, RequestId(0))..=(stream, RequestId(u64::MAX)));
+        match pending
+            .find(|(_, it)| matches!(&it.request, Request::Append(copy) if copy.batch == append.batch))
+        {
+            Some(((_, id), _)) => {
+                violated(format!("the batch of request {id} was resent on the same connection"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Requires a response to each request that has arrived so far: see [`Self::check_responded`].
+    pub(crate) fn require_responses(&mut self) {
+        self.pending.values_mut().for_each(|pending| pending.is_due = true);
+    }
+
+    /// Checks that the required responses were sent, on the streams for which `is_open` holds.
+    ///
+    /// # Errors
+    /// Fails if a response is missing.
+    pub(crate) fn check_responded(
+        &self,
+        is_open: impl Fn(StreamId) -> bool,
+    ) -> Result<(), InvariantViolation> {
+        match self.pending.iter().find(|((stream, _), pending)| pending.is_due && is_open(*stream)) {
+            Some((_, pending)) => {
+                violated(format!("no response on a live connection to {:?}", pending.request))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Records a broker's response, with the broker's commit index (`until`) and log time when it was sent.
+    pub(crate) fn record_response(&mut self, reply: &OutgoingResponse, until: Index, log_time_ms: u64) {
+        if !reply.response.is_final() {
+            return;
+        }
+        let Some(PendingRequest { request, tokens, arrival, .. }) =
+            self.pending.remove(&(reply.caller.stream, reply.caller.id))
+        else {
+            return;
+        };
+        let mut response = reply.response.clone();
+        if let Response::ListTopics(page) = &mut response {
+            // The estimate depends on the broker's segments.
+            page.erasure = None;
+        }
+        match request.check().and_then(|()| DecodedRequest::decode(request)) {
+            // A search reads the log, not only the state. `topic_checker.rs` checks its response.
+            Ok(DecodedRequest::Read(Request::GetEnd(GetEndRequest { at, topic: Some(_) })))
+                if at != OffsetSpec::Now => {}
+            Ok(request) if depends_on_state(&response) => {
+                self.completed.push(CompletedRequest {
+                    request,
+                    tokens,
+                    response,
+                    arrival,
+                    response_commit_index: until,
+                    log_time_ms,
+                });
+            }
+            Err(reason) if !matches!(response, Response::Rejected(_)) => {
+                self.invalid_response =
+                    Some(format!("a request that must be rejected ({reason}) got the response {response:?}"));
+            }
+            _ => {}
+        }
+    }
+
+    /// Replays a log, with checkpoints on the way, and checks all responses. The log is given as the data of its
+    /// entries, starting at index 1. Returns the final state.
+    ///
+    /// # Errors
+    /// Fails if a response does not match the replayed state, or if an entry cannot be applied.
+    pub(crate) fn check(
+        mut self,
+        mut state: StateMachine,
+        timeline: Timeline,
+        log: impl Iterator<Item = Result<Bytes, InvariantViolation>>,
+    ) -> Result<StateMachine, InvariantViolation> {
+        if let Some(wrong) = self.invalid_response {
+            return violated(wrong);
+        }
+        self.completed.sort_by_key(|completed| completed.arrival.applied);
+        let mut later = VecDeque::from(self.completed);
+        let (mut open, mut entries) = (Vec::new(), Vec::new());
+        for (index, data) in (0..).zip(std::iter::once(Ok(Bytes::new())).chain(log)) {
+            entries.push(data?);
+            apply_last_entry(&mut state, timeline, &entries, &mut open)?;
+            while later.front().is_some_and(|completed| completed.arrival.applied <= index) {
+                open.extend(later.pop_front());
+            }
+            open.retain(|completed| !completed.matches_after(index, view_of(&state, timeline, &entries)));
+            let matches_later = |completed: &CompletedRequest| {
+                let mut aged = state.clone();
+                aged.begin_entry(index + 1, completed.log_time_ms, 0)
+                    && completed.matches_after(index, view_of(&aged, timeline, &entries))
+            };
+            open.retain(|completed| completed.response_commit_index > index || !matches_later(completed));
+            if let Some(completed) = open.iter().find(|completed| completed.response_commit_index <= index) {
+                return violated(completed.violation_message());
+            }
+        }
+        open.iter()
+            .chain(&later)
+            .next()
+            .map_or(Ok(state), |completed| violated(completed.violation_message()))
+    }
+}
+
+fn view_of<'a>(state: &'a StateMachine, timeline: Timeline, entries: &'a Vec<Bytes>) -> ReadContext<'a> {
+    ReadContext { state, timeline, log_time_ms: state.log_time_ms(), values: entries }
+}
+
+/// Applies the last entry, and removes from `open` each response that matches the state during or after that entry.
+fn apply_last_entry(
+    state: &mut StateMachine,
+    timeline: Timeline,
+    entries: &Vec<Bytes>,
+    open: &mut Vec<CompletedRequest>,
+) -> Result<(), InvariantViolation> {
+    let index = entries.len() as Index - 1;
+    let Some(data) = entries.last().filter(|data| !data.is_empty()) else { return Ok(()) };
+    let wrong = |what: &dyn Display| InvariantViolation(format!("entry {index} cannot be replayed: {what}"));
+    let effects = EntryEffectIter::open(data.clone()).map_err(|error| wrong(&error))?;
+    if !state.begin_entry(index, effects.header.log_time_ms, effects.header.wall_ms) {
+        return Err(wrong(&"its log time is before that of the previous entry"));
+    }
+    for (at, effect) in effects.enumerate() {
+        let effect = effect.map_err(|error| wrong(&error))?;
+        let view = view_of(state, timeline, entries);
+        if at > 0 {
+            open.retain(|completed| !completed.matches_within(index, view));
+        }
+        if let EntryEffect::Commit(commit) = &effect {
+            open.retain(|completed| !completed.matches_commit(index, &commit.op, view));
+        }
+        let response = state.apply(&effect).map_err(|error| wrong(&error))?;
+        let operation = effect.operation();
+        open.retain(|completed| !completed.matches_effect(index, &operation, &response));
+    }
+    if index.is_multiple_of(CHECKPOINT_INTERVAL) {
+        let sections = state.encode();
+        let sections = sections.iter().map(|section| (section.id, section.content()));
+        *state = StateMachine::decode(sections).map_err(|error| wrong(&error))?;
+    }
+    Ok(())
+}
+
+/// Returns whether a response depends on the state machine. Other responses depend only on the broker or the
+/// connection.
+fn depends_on_state(response: &Response) -> bool {
+    match response {
+        Response::GetStatus(_)
+        | Response::LeaderChanged(_)
+        | Response::MembersChanged(_)
+        | Response::FollowerUnreachable(_) => false,
+        // Lease and group listings also depend on the broker's clock: they contain a lease's remaining TTL and a
+        // group's waiting time.
+        Response::ListLeases(_) | Response::ListGroups(_) => false,
+        Response::Rejected(
+            Rejection::Internal { .. }
+            | Rejection::DeadlinePassed { .. }
+            | Rejection::TimelineMismatch { .. }
+            | Rejection::Unsupported { .. },
+        ) => false,
+        Response::Rejected(rejection) => rejection.class() == RetryClass::Permanent,
+        _ => true,
+    }
+}
+
+impl CompletedRequest {
+    /// Returns whether the state after the entry at `index` produces this response.
+    fn matches_after(&self, index: Index, view: ReadContext<'_>) -> bool {
+        index <= self.response_commit_index && self.matches_state(view, index >= self.arrival.committed)
+    }
+
+    /// Returns whether the state in the middle of the entry at `index` produces this response.
+    fn matches_within(&self, index: Index, view: ReadContext<'_>) -> bool {
+        index <= self.response_commit_index && self.matches_state(view, index > self.arrival.committed)
+    }
+
+    fn matches_state(&self, view: ReadContext<'_>, is_recent: bool) -> bool {
+        match &self.request {
+            DecodedRequest::Read(request) => {
+                is_recent
+                    && ops::execute_read(request, view).unwrap_or_else(Response::Rejected) == self.response
+            }
+            DecodedRequest::Write(operation) => {
+                let evaluation = operation.evaluate(view.state, view.values);
+                (is_recent || ops::is_final(operation, &evaluation))
+                    && self.matches_evaluation(view.state, evaluation)
+            }
+        }
+    }
+
+    /// Returns whether this response is the rejection for fencing tokens that do not match the fences.
+    fn matches_token_rejection(&self, state: &StateMachine, effects: &[EntryEffect]) -> bool {
+        let rejection = state.check_fencing_tokens(effects, &self.tokens).err();
+        rejection.is_some_and(|rejection| Response::Rejected(rejection) == self.response)
+    }
+
+    fn matches_evaluation(&self, state: &StateMachine, evaluation: EvaluationResult) -> bool {
+        match evaluation {
+            EvaluationResult::Write(effect) => self.matches_token_rejection(state, &[effect]),
+            EvaluationResult::Commit(effects, _) => self.matches_token_rejection(state, &effects),
+            EvaluationResult::AlreadyApplied(response) => response == self.response,
+            EvaluationResult::Reject(rejection) => Response::Rejected(rejection) == self.response,
+            // The retry has different batch boundaries, so the broker compared its records one by one. The history
+            // checker verifies their contents.
+            EvaluationResult::Rebatched(batch) => match &self.response {
+                Response::Rejected(Rejection::AlreadyCommitted { .. }) => state.is_original_trimmed(&batch),
+                Response::Append(_) | Response::Rejected(Rejection::SequenceReused { .. }) => true,
+                _ => false,
+            },
+        }
+    }
+
+    /// Returns whether this response belongs to an effect of the entry at `index`.
+    fn matches_effect(&self, index: Index, operation: &Operation, response: &Response) -> bool {
+        (self.arrival.committed + 1..=self.response_commit_index).contains(&index)
+            && *response == self.response
+            && match (&self.request, operation) {
+                (DecodedRequest::Write(Operation::Revoke(revoke)), Operation::EndSession(end)) => {
+                    end.revoked && end.session == revoke.session
+                }
+                // A request does not know its position in the entry.
+                (DecodedRequest::Write(Operation::Append(requested)), Operation::Append(logged)) => {
+                    (&requested.batch, requested.first_unacked) == (&logged.batch, logged.first_unacked)
+                }
+                (DecodedRequest::Write(requested), operation) => requested == operation,
+                _ => false,
+            }
+    }
+
+    /// Returns whether this response belongs to the transaction that the entry at `index` is about to apply to this
+    /// state.
+    fn matches_commit(&self, index: Index, commit: &Commit, view: ReadContext<'_>) -> bool {
+        let DecodedRequest::Write(operation @ Operation::Txn(transaction)) = &self.request else {
+            return false;
+        };
+        let txn = &transaction.request;
+        (self.arrival.committed + 1..=self.response_commit_index).contains(&index)
+            && (txn.producer, txn.first, txn.idempotency_key)
+                == (commit.producer, commit.first, commit.idempotency_key)
+            && matches!(operation.evaluate(view.state, view.values), EvaluationResult::Commit(_, response) if response == self.response)
+    }
+
+    fn violation_message(&self) -> String {
+        let Self {
+            request,
+            response,
+            arrival: ArrivalIndexes { committed, .. },
+            response_commit_index: until,
+            ..
+        } = self;
+        let request = match request {
+            // Summarize the batch: printing all of its bytes would make it hard to identify.
+            DecodedRequest::Write(Operation::Append(AppendOp { batch, .. })) => {
+                let (producer, epoch, first) = (batch.producer(), batch.epoch(), batch.first_sequence());
+                format!("{} records of producer {producer}, epoch {epoch}, from {first} on", batch.count())
+            }
+            DecodedRequest::Write(Operation::Txn(transaction)) => format!("{:?}", transaction.request),
+            DecodedRequest::Write(operation) => format!("{operation:?}"),
+            DecodedRequest::Read(query) => format!("{query:?}"),
+        };
+        format!(
+            "RESPONSE NOT IN LOG: {request}: {response:?}; no entry from {committed} to {until} produces it"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_protocol::{
+        Acks, AppendRequest, Epoch, Instance, LogBounds, Offset, OpenProducerRequest, ProducerId, Revision,
+        Sequence,
+        batch::{Batch, BatchBuilder},
+    };
+    use sequor_state::entry_effects::{self, EntryDataHeader};
+
+    use super::*;
+    use crate::{brokers::machine::TIMELINE, world::initial_config};
+
+    fn open(instance: u8) -> OpenProducerRequest {
+        OpenProducerRequest { name: "a".into(), instance: Instance([instance; 16]), expected_epoch: Epoch(0) }
+    }
+
+    /// Returns a log in which a client opens a producer and then writes one record, and both responses.
+    fn log() -> ([Bytes; 2], [Response; 2]) {
+        let mut builder = BatchBuilder::new();
+        builder.push_value(None, b"x", 0).unwrap();
+        let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0))).unwrap();
+        let mut state = StateMachine::new(&initial_config(1));
+        let write = Operation::Append(AppendOp::new(batch, Sequence(0)));
+        let entries = [Operation::OpenProducer(open(1)), write].map(|operation| {
+            let EvaluationResult::Write(effect) = state.evaluate(&operation) else {
+                panic!("the operation is valid")
+            };
+            let envelope = EntryDataHeader { level: 1, log_time_ms: 1, wall_ms: 1 };
+            (entry_effects::encode(envelope, std::slice::from_ref(&effect)), state.apply_unchecked(&effect))
+        });
+        (entries.clone().map(|(data, _)| data), entries.map(|(_, response)| response))
+    }
+
+    /// Returns whether the checker accepts this response for the test log. `committed` entries were committed when the
+    /// request arrived, and all entries when the response was sent.
+    fn is_explained(request: impl Into<Request>, response: &Response, committed: Index) -> bool {
+        let mut checker = ResponseChecker::default();
+        let caller = RequestOrigin::default();
+        checker.record_request(
+            caller,
+            &RequestMetadata::default(),
+            &request.into(),
+            ArrivalIndexes { applied: committed, committed },
+        );
+        checker.record_response(&OutgoingResponse { caller, response: response.clone() }, 2, 1);
+        checker.check(StateMachine::new(&initial_config(1)), TIMELINE, log().0.into_iter().map(Ok)).is_ok()
+    }
+
+    #[test]
+    fn response_must_match_the_log() {
+        let [opened, _] = log().1;
+        assert!(is_explained(open(1), &opened, 0), "it was written");
+        assert!(!is_explained(open(2), &opened, 0), "another instance opened it");
+        let fenced =
+            |by| Response::Rejected(Rejection::Fenced { by: Epoch(by), at: Offset(0), next: Sequence(0) });
+        assert!(is_explained(open(2), &fenced(1), 0));
+        assert!(!is_explained(open(2), &fenced(2), 0), "that epoch never existed");
+    }
+
+    #[test]
+    fn pending_batch_must_not_be_resent_and_must_get_a_response() {
+        let (mut checker, caller) = (ResponseChecker::default(), RequestOrigin::default());
+        let append =
+            AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch: "batch".into() }.into();
+        checker.record_request(
+            caller,
+            &RequestMetadata::default(),
+            &append,
+            ArrivalIndexes { applied: 0, committed: 0 },
+        );
+        checker.require_responses();
+        assert!(checker.check_not_resent(caller.stream, &append).is_err());
+        assert!(checker.check_not_resent(StreamId(9), &append).is_ok());
+        assert!(checker.check_responded(|_| true).is_err() && checker.check_responded(|_| false).is_ok());
+        let response = Response::Rejected(Rejection::Unavailable);
+        checker.record_response(&OutgoingResponse { caller, response }, 0, 0);
+        assert!(
+            checker.check_not_resent(caller.stream, &append).is_ok()
+                && checker.check_responded(|_| true).is_ok()
+        );
+    }
+
+    #[test]
+    fn response_must_not_be_stale() {
+        let end = |end| {
+            Response::GetEnd(LogBounds {
+                first: Offset(0),
+                end: Offset(end),
+                revision: Revision(1),
+                timeline: TIMELINE,
+                topic_id: None,
+            })
+        };
+        assert!(
+            is_explained(GetEndRequest::now(), &end(0), 1) && is_explained(GetEndRequest::now(), &end(1), 1)
+        );
+        assert!(
+            !is_explained(GetEndRequest::now(), &end(0), 2),
+            "the record was committed before the request"
+        );
+        assert!(!is_explained(GetEndRequest::now(), &end(2), 0), "the log never had that end offset");
+    }
+}

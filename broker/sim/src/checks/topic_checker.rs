@@ -1,0 +1,347 @@
+//! Compares the brokers' topics, the acknowledged topic offsets, and the records that readers get through the index
+//! with a reference model (`topic_model.rs`).
+//!
+//! | when | what must hold |
+//! |---|---|
+//! | an entry is applied | Topic offsets are dense. A compare of a topic's end has the right result |
+//! | | A topic's first offset moves only as far as a trim or its retention allows |
+//! | | The log's first offset does not pass a record of a topic that has the log's retention |
+//! | a broker deletes segments | Its log still has a copy of each record that a topic keeps |
+//! | a broker delivers a topic | The records are not trimmed |
+//! | a reader gets records | They are the next ones of its topic or producer, with the right offsets |
+//! | a client searches a topic | The result is the first record at the requested log offset or time |
+//! | the run ends | Each acknowledged topic offset is the record's own. Retention has removed what was due |
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use sequor_broker::core::BrokerCore;
+use sequor_client::core::DeliveredBatch;
+use sequor_protocol::{
+    LogBounds, Offset, OffsetSpec, ProducerId, RecordFilter, Sequence, SubscriptionBatches, TopicId,
+    TopicInfo, TopicRetention,
+};
+use sequor_state::state_machine::StateMachine;
+use sequor_wal::Index;
+
+use super::{
+    invariants::{InvariantViolation, violated},
+    topic_model::{ModelBatch, ModelTopic, TopicEndCompare, TopicModel},
+};
+use crate::coverage::StateCoverageCounters;
+
+/// A topic may exceed its age or size limit by that limit divided by this value.
+const RETENTION_TOLERANCE_DIVISOR: u64 = 8;
+
+/// What a reader reads through the index.
+#[derive(Clone, Debug)]
+pub(crate) enum IndexedSource {
+    /// A topic, with its id once the reader has got a record.
+    Topic(&'static str, Option<TopicId>),
+    /// The records of the producer with this name.
+    Producer(String),
+}
+
+impl IndexedSource {
+    /// Returns the filter of a subscription to this source.
+    pub(crate) fn filter(&self) -> RecordFilter {
+        match self {
+            Self::Topic(name, _) => RecordFilter::topic(*name),
+            Self::Producer(name) => RecordFilter { producer: Some(name.clone()), ..RecordFilter::default() },
+        }
+    }
+}
+
+/// The position of a reader of a topic or of one producer.
+#[derive(Debug)]
+pub(crate) struct IndexedReader {
+    pub(crate) source: IndexedSource,
+    pub(crate) next: Offset,
+}
+
+/// The state of the model when the faults ended. Whatever retention allowed to remove then must be gone at the end.
+#[derive(Clone, Copy, Debug, Default)]
+struct DueTrims {
+    index: Index,
+    log_time_ms: u64,
+    trim_target: Offset,
+}
+
+/// Verifies the invariants that the module documentation lists.
+#[derive(Debug, Default)]
+pub(crate) struct TopicChecker {
+    model: TopicModel,
+    /// The last entry after which a broker's state was compared with the model.
+    compared_index: Index,
+    /// The first offset of the log after that entry.
+    log_first: Offset,
+    /// The first index of each broker's log at its last check.
+    log_starts: BTreeMap<u64, Index>,
+    /// The log offsets and the topic offsets that clients got for the same record.
+    acknowledged: Vec<(Offset, Option<Offset>)>,
+    due: DueTrims,
+}
+
+impl TopicChecker {
+    /// Records the compare of a transaction that a client sends.
+    pub(crate) fn record_compare(&mut self, txn: (ProducerId, Sequence), compare: TopicEndCompare) {
+        self.model.compares.insert(txn, compare);
+    }
+
+    /// Records the offsets that a client got for a record.
+    pub(crate) fn record_acknowledged(&mut self, log_offset: Offset, topic_offset: Option<Offset>) {
+        self.acknowledged.push((log_offset, topic_offset));
+    }
+
+    /// Checks the new entries in `archive`, and a broker that has just handled an event.
+    pub(crate) fn check_broker(
+        &mut self,
+        id: u64,
+        core: &BrokerCore,
+        archive: &[Bytes],
+    ) -> Result<(), InvariantViolation> {
+        for data in &archive[self.model.index as usize..] {
+            self.model
+                .apply(data)
+                .or_else(|what| violated(format!("{what}, in entry {}", self.model.index)))?;
+        }
+        let index = self.model.index;
+        if core.applied_index() != index {
+            return Ok(());
+        }
+        if index > self.compared_index {
+            self.compare_state(core.state())
+                .or_else(|what| violated(format!("{what}, after entry {index}")))?;
+        }
+        let start = core.log().first_index();
+        if self.log_starts.insert(id, start) == Some(start) {
+            return Ok(());
+        }
+        for (name, topic) in self.topics() {
+            if let Some(lost) =
+                topic.batches_from(*topic.first.start()).iter().find(|it| it.stored_in < start)
+            {
+                let offset = lost.topic_offsets().start;
+                return violated(format!(
+                    "broker {id} has deleted offset {offset} of topic {name}, which keeps it"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn topics(&self) -> impl Iterator<Item = (&String, &ModelTopic)> {
+        self.model.ids.keys().filter_map(|name| Some((name, self.model.topic(name)?)))
+    }
+
+    /// Compares a state with the model, and narrows the model's bounds to the first offsets of that state.
+    fn compare_state(&mut self, state: &StateMachine) -> Result<(), String> {
+        let log_first = state.first();
+        if log_first > self.model.trim_target {
+            return Err(format!("the log starts at {log_first}, but was not trimmed that far"));
+        }
+        if state.topics().len() != self.model.ids.len() {
+            return Err(format!("there are {} topics instead of {:?}", state.topics().len(), self.model.ids));
+        }
+        for (name, actual) in state.topics().iter_from("") {
+            let topic = self.model.topic_mut(name).ok_or_else(|| format!("topic {name} must not exist"))?;
+            let (first, found) = (actual.first(), (actual.id(), actual.retention(), actual.end()));
+            let expected = (topic.id, topic.retention, topic.end());
+            if found != expected {
+                return Err(format!(
+                    "topic {name} has the id, retention and end {found:?} instead of {expected:?}"
+                ));
+            }
+            if !topic.first.contains(&first) {
+                return Err(format!("topic {name} starts at {first}, which is not in {:?}", topic.first));
+            }
+            topic.first = first..=first;
+            // A topic that has just got the log's retention keeps its older records until the leader trims it.
+            if topic.retention == TopicRetention::Log
+                && topic.retention_set_in <= self.compared_index
+                && log_first > self.log_first
+                && let Some((_, oldest)) = topic.record(first).filter(|(_, oldest)| *oldest < log_first)
+            {
+                return Err(format!(
+                    "the log starts at {log_first}, but topic {name} still has offset {oldest}"
+                ));
+            }
+            if exceeds_size_limit(topic) {
+                return Err(format!("topic {name} exceeds its retention {:?}", topic.retention));
+            }
+        }
+        (self.compared_index, self.log_first) = (self.model.index, log_first);
+        Ok(())
+    }
+
+    /// Checks a delivery of a topic at the time when a broker sends it.
+    pub(crate) fn check_delivery(
+        &self,
+        core: &BrokerCore,
+        name: &str,
+        delivery: &SubscriptionBatches,
+        coverage: &mut StateCoverageCounters,
+    ) -> Result<(), InvariantViolation> {
+        let Some(position) = delivery.batches().flatten().next().and_then(|stored| stored.position.topic)
+        else {
+            return Ok(());
+        };
+        // The model does not have the entries that the broker has applied in this iteration.
+        let Some((batch, _)) =
+            self.model.topic_with_id(position.id).and_then(|it| it.record(position.offset))
+        else {
+            return Ok(());
+        };
+        if batch.topic_offsets().end <= core.state().offsets(Some(name)).start {
+            return violated(format!(
+                "offset {} of topic {name} is delivered after its trim",
+                position.offset
+            ));
+        }
+        if batch.appended_in < core.log().first_index() {
+            coverage.record(match core.is_leader() {
+                true => "leader delivered relocated records",
+                false => "follower delivered relocated records",
+            });
+        }
+        Ok(())
+    }
+
+    /// Checks that `batches` are all records of a reader from its position up to `next`, and advances the reader.
+    pub(crate) fn check_read(
+        &self,
+        reader: &mut IndexedReader,
+        batches: &[DeliveredBatch],
+        next: Offset,
+    ) -> Result<(), InvariantViolation> {
+        if let (IndexedSource::Topic(_, id @ None), Some(first)) = (&mut reader.source, batches.first()) {
+            *id = first.position.topic.map(|topic| topic.id);
+        }
+        let from = reader.next;
+        let expected: Vec<_> = self.unread(reader).take_while(|(offset, _)| *offset < next).collect();
+        let is_equal = |(found, (offset, it)): (&DeliveredBatch, &(Offset, &ModelBatch))| {
+            found.offset.plus(found.skip.into()) == from.max(*offset)
+                && it.versions().any(|(position, batch)| {
+                    (position, batch.digest()) == (found.position, found.batch.digest())
+                })
+        };
+        if next < from || batches.len() != expected.len() || !batches.iter().zip(&expected).all(is_equal) {
+            let offsets: Vec<_> = batches.iter().map(|batch| batch.offset.0).collect();
+            return violated(format!("{reader:?} got the wrong batches up to offset {next}: {offsets:?}"));
+        }
+        reader.next = next;
+        Ok(())
+    }
+
+    /// Iterates over the batches that a reader has yet to get, each with the offset at which the reader sees it.
+    fn unread<'a>(
+        &'a self,
+        reader: &'a IndexedReader,
+    ) -> Box<dyn Iterator<Item = (Offset, &'a ModelBatch)> + 'a> {
+        match &reader.source {
+            IndexedSource::Topic(name, id) => {
+                let topic = id.map_or(self.model.topic(name), |id| self.model.topic_with_id(id));
+                let batches = topic.into_iter().flat_map(|topic| topic.batches_from(reader.next));
+                let batches = batches.filter(|it| it.batch.topic() == Some(*name));
+                Box::new(batches.map(|it| (it.topic_offsets().start, it)))
+            }
+            IndexedSource::Producer(name) => {
+                let batches = self.model.batches_from(reader.next).iter();
+                Box::new(
+                    batches
+                        .filter(|it| self.model.is_written_by(it, name))
+                        .map(|it| (it.position.offset, it)),
+                )
+            }
+        }
+    }
+
+    /// Checks the result of a search in a topic. The client had listed the topic before it searched for `at`.
+    pub(crate) fn check_search(
+        &self,
+        listed: &TopicInfo,
+        at: OffsetSpec,
+        found: LogBounds,
+    ) -> Result<(), InvariantViolation> {
+        let topic = self.model.topic_with_id(listed.id).filter(|topic| found.topic_id == Some(topic.id));
+        let Some(topic) = topic else { return Ok(()) };
+        let is_reached = |offset| {
+            topic.record(offset).map(|(batch, log_offset)| match at {
+                OffsetSpec::Now => false,
+                OffsetSpec::Offset(wanted) => log_offset >= wanted,
+                OffsetSpec::Time(wanted) => batch.position.topic.is_some_and(|it| it.written_ms >= wanted),
+            })
+        };
+        // Only the listed records are known to have existed at the time of the search.
+        let is_early =
+            found.end < found.first || found.end < listed.end && is_reached(found.end) != Some(true);
+        let is_late = found.end > found.first && is_reached(Offset(found.end.0 - 1)) != Some(false);
+        if is_early || is_late {
+            return violated(format!("the search for {at:?} in topic {} found {found:?}", listed.name));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the topic that a reader has read from was deleted, or `None` if it has not read from any.
+    pub(crate) fn is_deleted(&self, reader: &IndexedReader) -> Option<bool> {
+        let IndexedSource::Topic(name, Some(id)) = reader.source else { return None };
+        Some(self.model.ids.get(name) != Some(&id))
+    }
+
+    /// Returns whether a reader waits neither for a record nor for the error that its topic was deleted.
+    pub(crate) fn is_caught_up(&self, reader: &IndexedReader) -> bool {
+        self.unread(reader).next().is_none() && self.is_deleted(reader) != Some(true)
+    }
+
+    /// Requires the trims that are due now to be done by the end of the run: see [`Self::check_final`].
+    pub(crate) fn require_trims(&mut self) {
+        let TopicModel { index, log_time_ms, trim_target, .. } = self.model;
+        self.due = DueTrims { index, log_time_ms, trim_target };
+    }
+
+    /// Checks the acknowledged offsets, and that the required trims are done. The cluster must be quiescent.
+    pub(crate) fn check_final(&self) -> Result<(), InvariantViolation> {
+        for &(offset, acknowledged) in &self.acknowledged {
+            let batch = self.model.batches_from(offset).first();
+            let actual =
+                batch.and_then(|it| Some(it.position.topic_offset()?.plus(offset.0 - it.position.offset.0)));
+            if acknowledged != actual {
+                return violated(format!(
+                    "the record at offset {offset} has the topic offset {actual:?}, but got {acknowledged:?}"
+                ));
+            }
+        }
+        let DueTrims { index, log_time_ms, trim_target } = self.due;
+        if self.log_first < trim_target {
+            return violated(format!("the log still starts at {} instead of {trim_target}", self.log_first));
+        }
+        for (name, topic) in self.topics().filter(|(_, topic)| topic.retention_set_in <= index) {
+            let Some((batch, offset)) = topic.record(*topic.first.start()) else { continue };
+            let is_overdue = match topic.retention {
+                TopicRetention::Log => offset < trim_target,
+                TopicRetention::Own { age_ms, .. } => age_ms.is_some_and(|age_ms| {
+                    batch.appended_in > topic.retention_set_in
+                        && batch.log_time_ms + age_ms + age_ms / RETENTION_TOLERANCE_DIVISOR < log_time_ms
+                }),
+            };
+            if is_overdue {
+                let retention = topic.retention;
+                return violated(format!(
+                    "topic {name} still has log offset {offset}, against {retention:?}"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a topic exceeds its size limit by more than the tolerance. The tolerance does not hold for batches
+/// that were written before the limit was set.
+fn exceeds_size_limit(topic: &ModelTopic) -> bool {
+    let kept = topic.batches_from(*topic.first.start());
+    topic.retention.bytes().zip(kept.first()).is_some_and(|(limit, oldest)| {
+        let tolerance = oldest.stored_bytes().max(limit / RETENTION_TOLERANCE_DIVISOR);
+        oldest.appended_in > topic.retention_set_in
+            && kept.iter().map(ModelBatch::stored_bytes).sum::<u64>() >= limit + tolerance
+    })
+}

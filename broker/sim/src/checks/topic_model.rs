@@ -1,0 +1,318 @@
+//! A reference model of the topics, built from the committed log. It shares no code with the state machine's topics.
+//!
+//! The model keeps every batch that was ever written, and has no extents and no index. Retention may remove records at
+//! any time within a tolerance, so the model has a lower and an upper bound for the first offset of each topic.
+
+use std::{
+    collections::BTreeMap,
+    ops::{Range, RangeInclusive},
+};
+
+use bytes::Bytes;
+use sequor_protocol::{
+    BatchPosition, ChangeTopicRequest, CompareOp, Offset, ProducerId, Sequence, StoredBatch, TopicChange,
+    TopicId, TopicRetention, batch::Batch,
+};
+use sequor_state::{
+    entry_effects::{Commit, EntryEffect, EntryEffectIter},
+    ops::{RelocateRecords, TrimTopic},
+};
+use sequor_wal::Index;
+
+/// The only compare of a transaction: a topic, an operator, and the offset to compare the topic's end with.
+pub(crate) type TopicEndCompare = (&'static str, CompareOp, Offset);
+
+/// A batch of the log.
+#[derive(Clone, Debug)]
+pub(super) struct ModelBatch {
+    pub(super) position: BatchPosition,
+    pub(super) batch: Batch,
+    /// The entry that appended the batch.
+    pub(super) appended_in: Index,
+    /// The entry with the newest copy of the batch.
+    pub(super) stored_in: Index,
+    pub(super) log_time_ms: u64,
+    /// The copies that relocations made without the trimmed records, oldest first.
+    shortened: Vec<(BatchPosition, Batch)>,
+}
+
+impl ModelBatch {
+    /// Iterates over the original and its shortened copies, oldest first.
+    pub(super) fn versions(&self) -> impl Iterator<Item = (BatchPosition, &Batch)> {
+        let copies = self.shortened.iter().map(|(position, batch)| (*position, batch));
+        std::iter::once((self.position, &self.batch)).chain(copies)
+    }
+
+    /// Returns whether a copy has exactly this batch's records from the topic offset `first` on, at their positions.
+    fn is_copied_from(&self, first: Offset, position: BatchPosition, copy: &Batch) -> bool {
+        let skipped = first.0.saturating_sub(self.topic_offsets().start.0);
+        let mut expected = BatchPosition { offset: self.position.offset.plus(skipped), ..self.position };
+        expected.topic.iter_mut().for_each(|topic| topic.offset = topic.offset.plus(skipped));
+        let ids = |batch: &Batch| (batch.producer(), batch.epoch(), batch.end_sequence());
+        let (Ok(original), Ok(copy)) = (self.batch.decompressed(), copy.decompressed()) else { return false };
+        position == expected
+            && ids(&copy) == ids(&original)
+            && copy.records().eq(original.records().skip(skipped as usize))
+    }
+    pub(super) fn log_offsets(&self) -> Range<Offset> {
+        self.position.offset..self.position.offset.plus(self.batch.count().into())
+    }
+
+    /// Returns the topic offsets of the records. The batch must have a topic.
+    pub(super) fn topic_offsets(&self) -> Range<Offset> {
+        let first = self.position.topic_offset().expect("the batch has a topic");
+        first..first.plus(self.batch.count().into())
+    }
+
+    pub(super) fn stored_bytes(&self) -> u64 {
+        let newest = self.shortened.last().map_or(&self.batch, |(_, batch)| batch);
+        (self.position.prefix_bytes() + newest.bytes().len()) as u64
+    }
+}
+
+/// A topic, which may have been deleted.
+#[derive(Debug)]
+pub(super) struct ModelTopic {
+    pub(super) id: TopicId,
+    pub(super) retention: TopicRetention,
+    /// The entry that set the retention.
+    pub(super) retention_set_in: Index,
+    /// The offsets at which the topic may start.
+    pub(super) first: RangeInclusive<Offset>,
+    /// All batches, including the trimmed ones.
+    pub(super) batches: Vec<ModelBatch>,
+}
+
+impl ModelTopic {
+    pub(super) fn end(&self) -> Offset {
+        self.batches.last().map(|last| last.topic_offsets().end).unwrap_or_default()
+    }
+
+    /// Returns the batches that have a record at or after this topic offset.
+    pub(super) fn batches_from(&self, offset: Offset) -> &[ModelBatch] {
+        &self.batches[self.batches.partition_point(|batch| batch.topic_offsets().end <= offset)..]
+    }
+
+    /// Returns the batch that contains this topic offset, and the log offset of that record.
+    pub(super) fn record(&self, offset: Offset) -> Option<(&ModelBatch, Offset)> {
+        let batch = self.batches_from(offset).first()?;
+        Some((batch, batch.position.offset.plus(offset.0 - batch.topic_offsets().start.0)))
+    }
+
+    /// Returns the earliest log time from which the age of a batch may count. For a batch that is older than the
+    /// retention, the leader may derive it from a later batch and the wall-clock time between the two.
+    fn age_start_ms(&self, batch: &ModelBatch) -> u64 {
+        if batch.appended_in > self.retention_set_in {
+            return batch.log_time_ms;
+        }
+        let written_ms = |batch: &ModelBatch| batch.position.topic.map_or(0, |topic| topic.written_ms);
+        let later = self.batches_from(batch.topic_offsets().start).iter();
+        later
+            .map(|later| {
+                later.log_time_ms.saturating_sub(written_ms(later).saturating_sub(written_ms(batch)))
+            })
+            .fold(batch.log_time_ms, u64::min)
+    }
+
+    fn trim(&mut self, before: Offset) {
+        self.first = before.max(*self.first.start())..=before.max(*self.first.end());
+    }
+
+    /// Allows the removal of the batches that the topic does not need to reach its size limit.
+    fn apply_size_limit(&mut self) {
+        let Some(limit) = self.retention.bytes() else { return };
+        let mut bytes = 0;
+        let oldest_needed = self.batches.iter().rfind(|batch| {
+            bytes += batch.stored_bytes();
+            bytes >= limit
+        });
+        if let Some(batch) = oldest_needed {
+            self.first = *self.first.start()..=batch.topic_offsets().start.max(*self.first.end());
+        }
+    }
+}
+
+/// The topics and the batches after an entry of the log.
+#[derive(Debug, Default)]
+pub(super) struct TopicModel {
+    /// The last applied entry.
+    pub(super) index: Index,
+    pub(super) log_time_ms: u64,
+    /// The highest offset up to which a trim of the log was requested.
+    pub(super) trim_target: Offset,
+    /// The ids of the topics that exist.
+    pub(super) ids: BTreeMap<String, TopicId>,
+    /// The compares of the transactions that clients have sent, by producer and first sequence number.
+    pub(super) compares: BTreeMap<(ProducerId, Sequence), TopicEndCompare>,
+    /// Every topic that ever existed.
+    topics: BTreeMap<TopicId, ModelTopic>,
+    producer_names: BTreeMap<ProducerId, String>,
+    batches: Vec<ModelBatch>,
+}
+
+impl TopicModel {
+    /// Returns the topic that has this name now.
+    pub(super) fn topic(&self, name: &str) -> Option<&ModelTopic> {
+        self.topic_with_id(*self.ids.get(name)?)
+    }
+
+    pub(super) fn topic_mut(&mut self, name: &str) -> Option<&mut ModelTopic> {
+        self.topics.get_mut(self.ids.get(name)?)
+    }
+
+    /// Returns the topic with this id, even if it was deleted.
+    pub(super) fn topic_with_id(&self, id: TopicId) -> Option<&ModelTopic> {
+        self.topics.get(&id)
+    }
+
+    /// Returns the batches that have a record at or after this log offset.
+    pub(super) fn batches_from(&self, offset: Offset) -> &[ModelBatch] {
+        &self.batches[self.batches.partition_point(|batch| batch.log_offsets().end <= offset)..]
+    }
+
+    /// Returns whether the producer with this name wrote the batch.
+    pub(super) fn is_written_by(&self, batch: &ModelBatch, producer: &str) -> bool {
+        self.producer_names.get(&batch.batch.producer()).is_some_and(|name| name == producer)
+    }
+
+    /// Applies the next entry.
+    ///
+    /// # Errors
+    /// Fails with a description if the entry does something that the model does not allow.
+    pub(super) fn apply(&mut self, data: &Bytes) -> Result<(), String> {
+        self.index += 1;
+        if data.is_empty() {
+            return Ok(());
+        }
+        let effects = EntryEffectIter::open(data.clone()).map_err(|error| error.to_string())?;
+        self.log_time_ms = effects.header.log_time_ms;
+        for effect in effects {
+            match effect.map_err(|error| error.to_string())? {
+                EntryEffect::OpenProducer(open) => {
+                    self.producer_names.insert(open.assignment.id, open.op.name);
+                }
+                EntryEffect::Append(append) => self.append(append.op.batch, append.assignment)?,
+                EntryEffect::Commit(commit) => self.check_compare(&commit.op)?,
+                EntryEffect::Trim(trim) => self.trim_target = self.trim_target.max(trim.op.before),
+                EntryEffect::ChangeTopic(change) => self.change_topic(&change.op)?,
+                EntryEffect::TrimTopic(trim) => self.apply_retention(&trim.op)?,
+                EntryEffect::SplitExtent(split) => self.existing(&split.op.name)?.apply_size_limit(),
+                EntryEffect::RelocateRecords(relocate) => self.relocate(relocate.op)?,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn create(&mut self, name: &str, retention: TopicRetention) {
+        let (id, first) = (TopicId(self.topics.len() as u64 + 1), Offset(0)..=Offset(0));
+        let topic = ModelTopic { id, retention, retention_set_in: self.index, first, batches: Vec::new() };
+        self.ids.insert(name.to_owned(), id);
+        self.topics.insert(id, topic);
+    }
+
+    fn existing(&mut self, name: &str) -> Result<&mut ModelTopic, String> {
+        self.topic_mut(name).ok_or_else(|| format!("topic {name} is changed, but does not exist"))
+    }
+
+    fn append(&mut self, batch: Batch, position: BatchPosition) -> Result<(), String> {
+        let Self { index, log_time_ms, .. } = *self;
+        let appended = ModelBatch {
+            position,
+            batch,
+            appended_in: index,
+            stored_in: index,
+            log_time_ms,
+            shortened: Vec::new(),
+        };
+        if let Some(name) = appended.batch.topic() {
+            if !self.ids.contains_key(name) {
+                self.create(name, TopicRetention::Log);
+            }
+            let topic = self.existing(name)?;
+            let (found, expected) = (position.topic.map(|it| (it.id, it.offset)), (topic.id, topic.end()));
+            if found != Some(expected) {
+                return Err(format!("a batch of topic {name} is at {found:?} instead of {expected:?}"));
+            }
+            topic.batches.push(appended.clone());
+            topic.apply_size_limit();
+        }
+        self.batches.push(appended);
+        Ok(())
+    }
+
+    fn check_compare(&mut self, commit: &Commit) -> Result<(), String> {
+        let Some((name, operator, given)) = self.compares.remove(&(commit.producer, commit.first)) else {
+            return Ok(());
+        };
+        let end = self.topic(name).map(ModelTopic::end).unwrap_or_default();
+        if operator.holds(&end, &given) != commit.failed_compare.is_none() {
+            return Err(format!(
+                "topic {name} ends at {end}, but `{operator:?} {given}` has the wrong result"
+            ));
+        }
+        Ok(())
+    }
+
+    fn change_topic(
+        &mut self,
+        ChangeTopicRequest { name, change }: &ChangeTopicRequest,
+    ) -> Result<(), String> {
+        let (index, current) = (self.index, self.ids.get(name).copied());
+        match *change {
+            TopicChange::Create(retention) if current.is_none() => self.create(name, retention),
+            TopicChange::SetRetention(id, retention) if current == Some(id) => {
+                let topic = self.existing(name)?;
+                (topic.retention, topic.retention_set_in) = (retention, index);
+                topic.apply_size_limit();
+            }
+            TopicChange::Trim(id, before) if current == Some(id) => self.existing(name)?.trim(before),
+            TopicChange::Delete(id) if current == Some(id) => _ = self.ids.remove(name),
+            _ => return Err(format!("{change:?} is applied to topic {name}, whose id is {current:?}")),
+        }
+        Ok(())
+    }
+
+    /// Applies a trim that the leader has initiated. The topic's retention must allow it.
+    fn apply_retention(&mut self, TrimTopic { name, before, .. }: &TrimTopic) -> Result<(), String> {
+        let Self { trim_target, log_time_ms, .. } = *self;
+        let topic = self.existing(name)?;
+        let is_expired = |(batch, log_offset): (&ModelBatch, Offset)| match topic.retention {
+            TopicRetention::Log => log_offset < trim_target,
+            TopicRetention::Own { age_ms, .. } => {
+                age_ms.is_some_and(|age_ms| topic.age_start_ms(batch).saturating_add(age_ms) <= log_time_ms)
+            }
+        };
+        if before > topic.first.end() && !topic.record(Offset(before.0 - 1)).is_some_and(is_expired) {
+            return Err(format!(
+                "topic {name} is trimmed to {before}, against its retention {:?}",
+                topic.retention
+            ));
+        }
+        topic.trim(*before);
+        Ok(())
+    }
+
+    fn relocate(
+        &mut self,
+        RelocateRecords { name, first, mut batches, .. }: RelocateRecords,
+    ) -> Result<(), String> {
+        let index = self.index;
+        let topic = self.existing(&name)?;
+        while !batches.is_empty() {
+            let copy = StoredBatch::take_verified(&mut batches).map_err(|error| error.to_string())?;
+            let batch = Batch::parse(copy.batch).map_err(|error| error.to_string())?;
+            let at = topic.batches.partition_point(|it| it.log_offsets().end <= copy.position.offset);
+            match topic.batches.get_mut(at) {
+                Some(it) if it.is_copied_from(first, copy.position, &batch) => {
+                    it.stored_in = index;
+                    if copy.position != it.position {
+                        it.shortened.push((copy.position, batch));
+                    }
+                }
+                _ => return Err(format!("a relocated batch of topic {name} differs: {:?}", copy.position)),
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,180 @@
+//! Handles the events that a simulated client gets from the client library, and records them in the history.
+
+use sequor_broker::core::time::MonotonicTime;
+use sequor_client::core::{
+    BatchOutcome, ClientCoreEvent, DeliveredBatch, LocalProducerId, NotAppliedError, OpenProducerFailure,
+    SubscriptionFailure,
+};
+use sequor_protocol::{AppendResponse, Rejection, Response, Sequence};
+
+use super::{
+    BUSY_PAUSE_US, SimClient, WriterState,
+    history_recorder::{HistoryRecorder, offset_ranges},
+    record_content,
+};
+use crate::{
+    checks::invariants::InvariantViolation,
+    consistency_check::{HistoryEvent, session_name},
+};
+
+impl SimClient {
+    /// Handles one event from the client library.
+    pub(in super::super) fn handle_event(
+        &mut self,
+        now: MonotonicTime,
+        event: ClientCoreEvent,
+        recorder: &mut HistoryRecorder,
+    ) -> Result<(), InvariantViolation> {
+        if self.limit_probe.as_mut().is_some_and(|limits| limits.handle_event(&event)) {
+            return Ok(());
+        }
+        let Some(event) = self.handle_topic_event(now, event, recorder)? else { return Ok(()) };
+        let Some(event) = self.handle_kv_event(now, event, recorder)? else { return Ok(()) };
+        match event {
+            ClientCoreEvent::Opened { producer, state } => {
+                let (key, id, epoch) = (producer, state.id, state.epoch);
+                let (from, query_id) = match self.writer {
+                    WriterState::Opening { from, query_id, .. } => (from, query_id),
+                    _ => (None, None),
+                };
+                let next = from.unwrap_or(state.next);
+                if let Some(id) = query_id {
+                    recorder.record(&HistoryEvent::NextSequence { id, next: state.next.0 })?;
+                }
+                if self.anonymous {
+                    self.name = session_name(id);
+                }
+                self.writer = WriterState::Open { key, id, epoch, next, in_flight: 0, next_batch_at: now };
+            }
+            ClientCoreEvent::OpenFailed { reason, .. } => {
+                self.reopen(now);
+                if let OpenProducerFailure::Rejected(rejection @ Rejection::Retired) = &reason {
+                    self.handle_failure(now, Some(rejection));
+                }
+            }
+            ClientCoreEvent::WriteFinished { producer, first, count, outcome } => {
+                let id = self.in_flight_batches.complete(producer, first, count, recorder)?;
+                self.release_in_flight(now, count);
+                self.record_outcome(now, (producer, first, count), outcome, id, recorder)?;
+            }
+            ClientCoreEvent::CallSucceeded { call, response: Response::Retire(_) | Response::Revoke(()) } => {
+                let name = self.retiring.remove(&call).unwrap_or_default();
+                if name == self.name {
+                    self.rename(now);
+                }
+            }
+            ClientCoreEvent::Records { batches, names, .. } => {
+                self.names.extend(names);
+                for stored in batches {
+                    self.record_read(&stored, recorder)?;
+                }
+            }
+            ClientCoreEvent::SubscriptionEnded {
+                reason: SubscriptionFailure::Rejected(Rejection::OffsetOutOfRange { first, .. }),
+                ..
+            } => {
+                self.subscription = self.core.subscribe(self.time(now), first);
+                self.reader += 1;
+                recorder.record(&HistoryEvent::Subscribed { reader: self.reader, from: first.0 })?;
+            }
+            ClientCoreEvent::SubscriptionEnded { reason, .. } => {
+                return Err(InvariantViolation(format!("the subscription of {} ended: {reason}", self.name)));
+            }
+            ClientCoreEvent::HandshakeFailed { reason, .. } => {
+                return Err(InvariantViolation(format!("{} rejects a broker's hello: {reason}", self.name)));
+            }
+            // Ignore `acks=leader` acknowledgements: an entry that only the leader has is not guaranteed to commit.
+            ClientCoreEvent::Accepted { .. } => {}
+            ClientCoreEvent::Changes { .. } => unreachable!("the key-value workload handles watch events"),
+            ClientCoreEvent::CallSucceeded { .. }
+            | ClientCoreEvent::CallUnknown { .. }
+            | ClientCoreEvent::CallFailed { .. } => {
+                self.queries.handle_event(&event, recorder)?;
+            }
+            ClientCoreEvent::Connected { .. } => {}
+        }
+        Ok(())
+    }
+
+    /// Records the outcome of a batch, or of a part of a batch. `id` identifies the attempt in the history.
+    fn record_outcome(
+        &mut self,
+        now: MonotonicTime,
+        (producer, first, count): (LocalProducerId, Sequence, u32),
+        outcome: BatchOutcome,
+        id: u64,
+        recorder: &mut HistoryRecorder,
+    ) -> Result<(), InvariantViolation> {
+        match outcome {
+            BatchOutcome::Written(AppendResponse {
+                first: offset, topic_offset, duplicate, rest, ..
+            }) => {
+                recorder.topics.record_acknowledged(offset, topic_offset);
+                rest.iter()
+                    .for_each(|span| recorder.topics.record_acknowledged(span.offset, span.topic_offset));
+                recorder.record(&HistoryEvent::Written {
+                    id,
+                    ranges: offset_ranges(count, offset, &rest),
+                    duplicate,
+                })?;
+                self.confirmed = self.confirmed.max(first.plus(count.into()));
+                let is_new =
+                    |started: (LocalProducerId, Sequence)| started.0 == producer && started.1 <= first;
+                self.written_after_faults |= !duplicate && self.started_after_faults.is_some_and(is_new);
+            }
+            BatchOutcome::AlreadyCommitted => recorder.record(&HistoryEvent::AlreadyWritten { id })?,
+            BatchOutcome::Failed(reason) => {
+                recorder.record(&HistoryEvent::Rejected { id, reason: format!("{reason:?}") })?;
+                let rejection =
+                    if let NotAppliedError::Rejected(rejection) = &reason { Some(rejection) } else { None };
+                if let Some(rejection) = rejection.filter(|_| self.is_current_producer(producer)) {
+                    recorder.record_aborted(&self.name, (first, count), rejection)?;
+                }
+                self.handle_failure(now, rejection);
+            }
+            BatchOutcome::Unknown { last } => {
+                recorder.record(&HistoryEvent::Unknown { id, reason: format!("{last:?}") })?;
+                self.handle_failure(now, last.as_ref());
+            }
+            BatchOutcome::TxnCommitted(_) => unreachable!("the key-value workload handles transactions"),
+        }
+        Ok(())
+    }
+
+    /// Returns whether this is the client's current producer, not an abandoned one.
+    fn is_current_producer(&self, producer: LocalProducerId) -> bool {
+        matches!(self.writer, WriterState::Open { key, .. } if key == producer)
+    }
+
+    fn release_in_flight(&mut self, now: MonotonicTime, count: u32) {
+        if let WriterState::Open { in_flight, next_batch_at: until, .. } = &mut self.writer {
+            *in_flight = in_flight.saturating_sub(count.into());
+            if !self.is_idle {
+                *until = (*until).min(now + BUSY_PAUSE_US.1);
+            }
+        }
+    }
+
+    fn record_read(
+        &self,
+        stored: &DeliveredBatch,
+        recorder: &mut HistoryRecorder,
+    ) -> Result<(), InvariantViolation> {
+        let DeliveredBatch { offset, batch, skip, .. } = stored;
+        let session = session_name(batch.producer());
+        let name = self.names.get(&batch.producer()).unwrap_or(&session);
+        let summary = record_content::summarize(name, *offset, batch, *skip)?;
+        recorder.record(&HistoryEvent::Read { reader: self.reader, batch: summary })
+    }
+
+    /// Handles a failed batch or a failure to open the producer. The client keeps using the producer as long as it is
+    /// open.
+    fn handle_failure(&mut self, now: MonotonicTime, rejection: Option<&Rejection>) {
+        match rejection {
+            Some(Rejection::Fenced { .. }) if self.has_successor => self.writer = WriterState::Retired,
+            Some(Rejection::Fenced { .. } | Rejection::SessionExpired) => self.reopen(now),
+            Some(Rejection::Retired) => self.rename(now),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! The pending queries of a simulated client: for the end offset of the log, and for the outcome of a sequence number.
+
+use std::collections::BTreeMap;
+
+use sequor_client::core::{CallId, ClientCoreEvent};
+use sequor_protocol::{ResolveResponse, Response, Sequence};
+
+use super::history_recorder::HistoryRecorder;
+use crate::{checks::invariants::InvariantViolation, consistency_check::HistoryEvent};
+
+/// Maximum number of queries in flight.
+const QUERIES_MAX: usize = 4;
+
+/// The queries in flight, each with its id in the history.
+#[derive(Debug, Default)]
+pub(crate) struct PendingQueries {
+    end_offsets: BTreeMap<CallId, u64>,
+    sequences: BTreeMap<CallId, (u64, String, Sequence)>,
+}
+
+impl PendingQueries {
+    /// Returns whether the client may send another query.
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.end_offsets.len() + self.sequences.len() < QUERIES_MAX
+    }
+
+    /// Records a query for the end offset of the log.
+    pub(crate) fn record_end_query(
+        &mut self,
+        call: CallId,
+        recorder: &mut HistoryRecorder,
+    ) -> Result<(), InvariantViolation> {
+        let id = recorder.next_id();
+        self.end_offsets.insert(call, id);
+        recorder.record(&HistoryEvent::EndQuery { id })
+    }
+
+    /// Records a query for the outcome of a sequence number.
+    pub(crate) fn record_sequence_query(
+        &mut self,
+        call: CallId,
+        producer: &str,
+        sequence: Sequence,
+        recorder: &mut HistoryRecorder,
+    ) -> Result<(), InvariantViolation> {
+        let (id, producer) = (recorder.next_id(), producer.to_owned());
+        self.sequences.insert(call, (id, producer.clone(), sequence));
+        recorder.record(&HistoryEvent::SequenceQuery { id, producer })
+    }
+
+    /// Records the result if the event completes a pending query.
+    pub(crate) fn handle_event(
+        &mut self,
+        event: &ClientCoreEvent,
+        recorder: &mut HistoryRecorder,
+    ) -> Result<(), InvariantViolation> {
+        match event {
+            ClientCoreEvent::CallSucceeded { call, response: Response::GetEnd(end) } => {
+                match self.end_offsets.remove(call) {
+                    Some(id) => recorder.record(&HistoryEvent::EndResponse { id, end: end.end.0 }),
+                    None => Ok(()),
+                }
+            }
+            ClientCoreEvent::CallSucceeded { call, response: Response::Resolve(resolved) } => {
+                let Some((id, producer, Sequence(sequence))) = self.sequences.remove(call) else {
+                    return Ok(());
+                };
+                recorder.record(&match resolved {
+                    ResolveResponse::Committed { offset, epoch } => {
+                        let (offset, epoch) = (offset.map(|offset| offset.0), epoch.map(|epoch| epoch.0));
+                        HistoryEvent::Committed { producer, sequence, offset, epoch }
+                    }
+                    ResolveResponse::Aborted => HistoryEvent::Aborted { producer, sequence },
+                    ResolveResponse::Unwritten => HistoryEvent::SequenceUnused { id, sequence },
+                })
+            }
+            ClientCoreEvent::CallUnknown { call, .. } | ClientCoreEvent::CallFailed { call, .. } => {
+                self.end_offsets.remove(call);
+                self.sequences.remove(call);
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Drops all pending queries, because the client no longer waits for the responses.
+    pub(crate) fn clear(&mut self) {
+        *self = Self::default();
+    }
+}

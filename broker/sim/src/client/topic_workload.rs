@@ -1,0 +1,306 @@
+//! The topic workload of a simulated client. It changes topics, appends to several of them in one transaction,
+//! searches them, and reads one topic or one producer at a time. The client's producer also writes to the topics
+//! (`record_content.rs`).
+//!
+//! All clients share a few topics, so that their changes conflict. `checks/topic_checker.rs` checks the results.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand_chacha::ChaCha8Rng;
+use sequor_broker::core::time::MonotonicTime;
+use sequor_client::core::{
+    BatchOutcome, CallId, ClientCoreEvent, LocalProducerId, LocalSubscriptionId, SubscriptionFailure,
+    TargetBroker, Transaction,
+};
+use sequor_protocol::{
+    ChangeTopicRequest, Compare, CompareOp, GetEndRequest, ListTopicsRequest, Offset, OffsetSpec, Rejection,
+    Response, Sequence, TopicChange, TopicError, TopicInfo, TopicRetention,
+};
+
+use super::{NEVER, SimClient, TIMEOUT_US, history_recorder::HistoryRecorder, record_content};
+use crate::{
+    checks::{
+        invariants::{InvariantViolation, violated},
+        topic_checker::{IndexedReader, IndexedSource, TopicChecker},
+    },
+    consistency_check::{HistoryEvent, OffsetRange, session_name},
+    random::{chance, pick, within},
+};
+
+/// The topics, each with the retention that it has most of the time.
+pub(super) const TOPICS: [(&str, TopicRetention); 5] = [
+    ("log", TopicRetention::Log),
+    ("forever", TopicRetention::FOREVER),
+    ("sized", TopicRetention::Own { age_ms: None, bytes: Some(12 << 10) }),
+    ("aged", TopicRetention::Own { age_ms: Some(15_000), bytes: None }),
+    (OFTEN_DELETED_TOPIC, TopicRetention::Own { age_ms: Some(4_000), bytes: Some(4 << 10) }),
+];
+const OFTEN_DELETED_TOPIC: &str = "temporary";
+/// Pause between two actions, in microseconds.
+const PAUSE_US: (u64, u64) = (0, 2_000_000);
+/// Share of the actions, per mille, that replace the reader.
+const NEW_READERS_PER_MILLE: u64 = 300;
+/// Share of the actions, per mille, that are transactions. The remaining ones list the topics, and then change
+/// and search them.
+const TRANSACTIONS_PER_MILLE: u64 = 300;
+/// Share of the readers, per mille, that read a producer instead of a topic.
+const PRODUCER_READERS_PER_MILLE: u64 = 200;
+/// Maximum time that a search goes back from the last write of its topic, in milliseconds.
+const SEARCH_BACK_MS_MAX: u64 = 30_000;
+const TRANSACTION_RECORDS: (u64, u64) = (1, 4);
+
+/// The state of a client's topic workload.
+#[derive(Debug, Default)]
+pub(super) struct TopicWorkload {
+    reader: Option<(LocalSubscriptionId, IndexedReader)>,
+    /// All subscriptions of the workload. Events for abandoned ones may still arrive.
+    subscriptions: BTreeSet<LocalSubscriptionId>,
+    /// The transactions without an outcome. Each record has an attempt ID in the history, and a topic.
+    in_flight: BTreeMap<(LocalProducerId, Sequence), Vec<(u64, &'static str)>>,
+    /// The searches in flight, each with its topic and the point to find.
+    searches: BTreeMap<CallId, (TopicInfo, OffsetSpec)>,
+    /// The topics, as the client has last listed them.
+    listed: Vec<TopicInfo>,
+    next_action_at: MonotonicTime,
+}
+
+impl TopicWorkload {
+    /// Returns whether the reader has got everything.
+    pub(super) fn is_done(&self, checker: &TopicChecker) -> bool {
+        self.reader.as_ref().is_none_or(|(_, reader)| checker.is_caught_up(reader))
+    }
+
+    fn info(&self, name: &str) -> Option<&TopicInfo> {
+        self.listed.iter().find(|info| info.name == name)
+    }
+}
+
+impl SimClient {
+    /// Takes the next action if it is due. Returns the time of the following one.
+    pub(super) fn run_topic_workload(
+        &mut self,
+        now: MonotonicTime,
+        recorder: &mut HistoryRecorder,
+    ) -> Result<MonotonicTime, InvariantViolation> {
+        if self.stopping {
+            return Ok(NEVER);
+        }
+        if self.topic_workload.next_action_at <= now {
+            self.topic_workload.next_action_at = now + within(&mut self.random, PAUSE_US);
+            let draw = within(&mut self.random, (0, 999));
+            if draw < NEW_READERS_PER_MILLE {
+                let reader = self.draw_reader();
+                self.replace_reader(now, reader);
+            } else if draw < NEW_READERS_PER_MILLE + TRANSACTIONS_PER_MILLE {
+                self.transact_on_topics(now, recorder)?;
+            } else {
+                let deadline = self.deadline(now, TIMEOUT_US);
+                let list = ListTopicsRequest { from: String::new(), limit: TOPICS.len() as u32 };
+                self.core.call(self.time(now), list, deadline);
+            }
+        }
+        Ok(self.topic_workload.next_action_at)
+    }
+
+    /// Returns a reader of a random topic or producer. Half of the readers start at the oldest record.
+    fn draw_reader(&mut self) -> IndexedReader {
+        let (source, end) = if !self.anonymous && chance(&mut self.random, PRODUCER_READERS_PER_MILLE) {
+            (IndexedSource::Producer(self.name.clone()), self.core.position(self.subscription))
+        } else {
+            let (name, _) = *pick(&mut self.random, &TOPICS);
+            (IndexedSource::Topic(name, None), self.topic_workload.info(name).map(|info| info.end))
+        };
+        let last = end.filter(|_| chance(&mut self.random, 500)).unwrap_or_default();
+        IndexedReader { source, next: Offset(within(&mut self.random, (0, last.0))) }
+    }
+
+    fn replace_reader(&mut self, now: MonotonicTime, reader: IndexedReader) {
+        let subscription = self.core.subscribe_filtered(self.time(now), reader.next, reader.source.filter());
+        self.topic_workload.subscriptions.insert(subscription);
+        if let Some((previous, _)) = self.topic_workload.reader.replace((subscription, reader)) {
+            self.core.unsubscribe(previous);
+        }
+    }
+
+    /// Sends a transaction that compares the end of a topic, and appends records to random topics. It uses the session
+    /// of the key-value workload.
+    fn transact_on_topics(
+        &mut self,
+        now: MonotonicTime,
+        recorder: &mut HistoryRecorder,
+    ) -> Result<(), InvariantViolation> {
+        let Some((key, producer, first)) = self.kv_workload.open_session() else { return Ok(()) };
+        let (compared, _) = *pick(&mut self.random, &TOPICS);
+        let operators = [CompareOp::Equal, CompareOp::NotEqual, CompareOp::Less, CompareOp::Greater];
+        let operator = *pick(&mut self.random, &operators);
+        let end = self.topic_workload.info(compared).map(|info| info.end).unwrap_or_default();
+        let mut transaction = Transaction::new().when(Compare::TopicEnd(compared.into(), operator, end));
+        let (name, mut attempts, mut events) = (session_name(producer), Vec::new(), Vec::new());
+        // The first sequence number belongs to the transaction itself.
+        for sequence in (1..=within(&mut self.random, TRANSACTION_RECORDS)).map(|at| first.plus(at)) {
+            let (id, (topic, _)) = (recorder.next_id(), *pick(&mut self.random, &TOPICS));
+            let record = record_content::record(&name, sequence).with_topic(topic);
+            transaction = transaction.append(&record).expect("a few small records fit");
+            let (digest, producer) = (record_content::digest(&name, sequence, &record), name.clone());
+            events.push(HistoryEvent::Invoked {
+                id,
+                producer,
+                epoch: 1,
+                first: sequence.0,
+                count: 1,
+                digest,
+            });
+            attempts.push((id, topic));
+        }
+        if !self.transact_in_session(now, transaction) {
+            return Ok(());
+        }
+        recorder.topics.record_compare((producer, first), (compared, operator, end));
+        self.topic_workload.in_flight.insert((key, first), attempts);
+        events.iter().try_for_each(|event| recorder.record(event))
+    }
+
+    /// Gives each topic its usual retention, or else sometimes changes a random one.
+    fn change_topics(&mut self, now: MonotonicTime) {
+        let chosen = pick(&mut self.random, &TOPICS).0;
+        for (name, usual) in TOPICS {
+            let change = match self.topic_workload.info(name) {
+                None => chance(&mut self.random, 500).then_some(TopicChange::Create(usual)),
+                Some(info) if info.retention != usual => Some(TopicChange::SetRetention(info.id, usual)),
+                Some(info) if name == chosen => draw_change(&mut self.random, info),
+                Some(_) => None,
+            };
+            if let Some(change) = change {
+                let deadline = self.deadline(now, TIMEOUT_US);
+                self.core.call(self.time(now), ChangeTopicRequest { name: name.into(), change }, deadline);
+            }
+        }
+    }
+
+    /// Asks any broker for the offset of a random topic at a past time, or at a log offset.
+    fn search_topic(&mut self, now: MonotonicTime) {
+        let Some(info) = self.topic_workload.info(pick(&mut self.random, &TOPICS).0).cloned() else { return };
+        let read = self.core.position(self.subscription).unwrap_or_default();
+        let at = match info.last_write_ms.filter(|_| chance(&mut self.random, 500)) {
+            Some(last) => {
+                OffsetSpec::Time(last.saturating_sub(within(&mut self.random, (0, SEARCH_BACK_MS_MAX))))
+            }
+            None => OffsetSpec::Offset(Offset(within(&mut self.random, (0, read.0)))),
+        };
+        let (request, deadline) =
+            (GetEndRequest { at, topic: Some(info.name.clone()) }, self.deadline(now, TIMEOUT_US));
+        let call = self.core.call_to(self.time(now), TargetBroker::Any { stale: false }, request, deadline);
+        self.topic_workload.searches.insert(call, (info, at));
+    }
+
+    /// Handles an event of the topic workload. Returns the event if another part of the client needs it.
+    pub(super) fn handle_topic_event(
+        &mut self,
+        now: MonotonicTime,
+        event: ClientCoreEvent,
+        recorder: &mut HistoryRecorder,
+    ) -> Result<Option<ClientCoreEvent>, InvariantViolation> {
+        let TopicWorkload { reader, subscriptions, in_flight, searches, listed, .. } =
+            &mut self.topic_workload;
+        match event {
+            ClientCoreEvent::CallSucceeded { response: Response::ListTopics(page), .. } => {
+                *listed = page.topics;
+                if !self.stopping {
+                    self.change_topics(now);
+                    self.search_topic(now);
+                }
+            }
+            ClientCoreEvent::CallSucceeded { call, response: Response::GetEnd(found) }
+                if let Some((info, at)) = searches.remove(&call) =>
+            {
+                recorder.topics.check_search(&info, at, found)?;
+            }
+            ClientCoreEvent::CallFailed { call, .. } if searches.remove(&call).is_some() => {}
+            ClientCoreEvent::Records { subscription, batches, next, .. }
+                if subscriptions.contains(&subscription) =>
+            {
+                if let Some((_, reader)) = reader.as_mut().filter(|(current, _)| *current == subscription) {
+                    recorder.topics.check_read(reader, &batches, next)?;
+                }
+            }
+            ClientCoreEvent::SubscriptionEnded { subscription, reason }
+                if subscriptions.contains(&subscription) =>
+            {
+                if let Some((_, ended)) = reader.take_if(|(current, _)| *current == subscription) {
+                    self.replace_reader(now, next_reader(ended, &reason, &recorder.topics)?);
+                }
+            }
+            ClientCoreEvent::WriteFinished { producer, first, ref outcome, .. } => {
+                if let Some(attempts) = in_flight.remove(&(producer, first)) {
+                    record_txn_outcome(&attempts, outcome, recorder)?;
+                }
+                return Ok(Some(event));
+            }
+            other => return Ok(Some(other)),
+        }
+        Ok(None)
+    }
+}
+
+/// Returns a random change to a topic, or none.
+fn draw_change(random: &mut ChaCha8Rng, info: &TopicInfo) -> Option<TopicChange> {
+    let deletions = if info.name == OFTEN_DELETED_TOPIC { 70 } else { 3 };
+    match within(random, (0, 99)) {
+        draw if draw < deletions => Some(TopicChange::Delete(info.id)),
+        70..80 => Some(TopicChange::Trim(info.id, Offset(within(random, (info.first.0, info.end.0))))),
+        80..83 => Some(TopicChange::Trim(info.id, info.end)),
+        83.. => Some(TopicChange::SetRetention(info.id, pick(random, &TOPICS).1)),
+        _ => None,
+    }
+}
+
+/// Checks why a subscription has ended, and returns the reader that continues at the start of the same source.
+fn next_reader(
+    ended: IndexedReader,
+    reason: &SubscriptionFailure,
+    checker: &TopicChecker,
+) -> Result<IndexedReader, InvariantViolation> {
+    let next = match reason {
+        SubscriptionFailure::Rejected(Rejection::OffsetOutOfRange { first, end, .. })
+            if !(first..=end).contains(&&ended.next) =>
+        {
+            *first
+        }
+        SubscriptionFailure::Rejected(Rejection::Topic {
+            reason: TopicError::Deleted | TopicError::NotFound,
+            ..
+        }) if checker.is_deleted(&ended) != Some(false) => Offset(0),
+        _ => return violated(format!("the subscription of {ended:?} ended: {reason}")),
+    };
+    let source = match ended.source {
+        IndexedSource::Topic(name, _) => IndexedSource::Topic(name, None),
+        producer @ IndexedSource::Producer(_) => producer,
+    };
+    Ok(IndexedReader { source, next })
+}
+
+/// Records the outcome of each record of a transaction, if it is known.
+fn record_txn_outcome(
+    attempts: &[(u64, &str)],
+    outcome: &BatchOutcome,
+    recorder: &mut HistoryRecorder,
+) -> Result<(), InvariantViolation> {
+    let written = match outcome {
+        BatchOutcome::TxnCommitted(response) => response.offset.map(|offset| (offset, response)),
+        BatchOutcome::Failed(_) => None,
+        _ => return Ok(()),
+    };
+    let Some((mut offset, response)) = written else {
+        let rejected = |id| HistoryEvent::Rejected { id, reason: "the transaction appended nothing".into() };
+        return attempts.iter().try_for_each(|(id, _)| recorder.record(&rejected(*id)));
+    };
+    for (at, batch) in attempts.chunk_by(|(_, topic), (_, next)| topic == next).enumerate() {
+        recorder.topics.record_acknowledged(offset, response.topic_offsets.get(at).copied());
+        for &(id, _) in batch {
+            let ranges = vec![OffsetRange { offset: offset.0, count: 1 }];
+            recorder.record(&HistoryEvent::Written { id, ranges, duplicate: response.duplicate })?;
+            offset = offset.plus(1);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,340 @@
+//! A model of a data directory, which predicts whether a file loss can be detected from the disk alone.
+//!
+//! The model is read block by block from the intact disk, and the loss is then applied to the model. Reading the
+//! damaged directory instead would need the same code as the broker, with the same bugs.
+//!
+//! The remaining files are inconsistent if
+//!
+//! * the identity is missing;
+//! * a segment id is missing: segments are created in sequence, and none is ever deleted;
+//! * a block is missing, a later block exists, and no later truncation hides the missing block: each block is written
+//!   only after the previous one is synced;
+//! * the segment that the vote file names as the newest is missing;
+//! * there are segments but no vote file: the vote file is created before the first segment;
+//! * an entry has a later term than the vote: the vote of a term is synced before any entry of that term is written.
+
+use std::collections::BTreeMap;
+
+use sequor_wal::{
+    BlockKind, Disk, EntryId, Index, RawLogItem, Term, Vote, disk::memory::MemoryDisk, inspect,
+};
+
+use super::super::data_dir_file_names::{IDENTITY_FILE, VOTE_FILE, segment, segment_id};
+use crate::brokers::machine::DurableState;
+
+const CHECKPOINT_PREFIX: &str = "checkpoint-";
+
+/// All files of a directory, by name.
+pub(super) type Files = BTreeMap<String, Vec<u8>>;
+
+/// One write to a segment.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Block {
+    /// The block truncates the log: it hides all earlier entries after this index.
+    pub(super) truncates_after: Option<Index>,
+    pub(super) entries: Vec<EntryId>,
+}
+
+impl Block {
+    /// Returns the lowest log index that is affected if this block is lost, or `None` for a sync marker.
+    fn first_affected_index(&self) -> Option<Index> {
+        self.truncates_after.map(|kept| kept + 1).or_else(|| self.entries.first().map(|entry| entry.index))
+    }
+}
+
+/// The logical contents of a data directory.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct DiskModel {
+    pub(super) has_identity: bool,
+    pub(super) vote: Option<Vote>,
+    /// The newest segment in which a block was started, according to the vote file.
+    pub(super) newest_segment: u64,
+    /// The blocks of each segment. A preallocated segment has none.
+    pub(super) segments: BTreeMap<u64, Vec<Block>>,
+    /// The segments that end in a torn write, each with the index of the next expected entry. A later truncation block
+    /// supersedes each torn write, but that block can be lost too.
+    pub(super) torn_ends: BTreeMap<u64, Index>,
+}
+
+/// How a file loss affects a data directory.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum FileLossImpact {
+    /// The file loss affects no data that the broker needs.
+    Nothing,
+    /// The loss is detectable: `file` is missing or contradicts the other files.
+    Inconsistent { file: String },
+    /// The remaining files look like a complete directory from an earlier time. The log is unchanged up to index
+    /// `remaining_index`, and the restarted broker must recover `expected`.
+    Undetectable { remaining_index: Index, expected: DurableState },
+}
+
+impl DiskModel {
+    /// Reads an intact disk. A crash may have torn the end of its log.
+    pub(super) fn read(disk: &MemoryDisk) -> Self {
+        let names = disk.list().expect("no disk fails in this profile");
+        let inspection = inspect(disk).expect("no disk fails in this profile");
+        // Runs with file losses write no checkpoints.
+        let found =
+            inspection.findings().listed().iter().find(|found| !found.file.starts_with(CHECKPOINT_PREFIX));
+        assert_eq!(found, None, "the disk was corrupt before the loss");
+        let ids = names.iter().filter_map(|name| segment_id(name));
+        let mut segments: BTreeMap<u64, Vec<Block>> = ids.map(|id| (id, Vec::new())).collect();
+        let mut torn = BTreeMap::new();
+        let (mut last, mut last_index) = (0, 0);
+        for item in inspection.iter_raw(0).filter_map(Result::ok) {
+            match item {
+                RawLogItem::Block(block) => {
+                    last = segment_id(&block.file).expect("a block is stored in a segment");
+                    let truncates_after =
+                        (block.kind == BlockKind::Truncation).then_some(block.previous.index);
+                    last_index = block.previous.index;
+                    let blocks = segments.get_mut(&last).expect("the segment was listed");
+                    blocks.push(Block { truncates_after, entries: Vec::new() });
+                }
+                RawLogItem::Entry(walked) => {
+                    let (index, term) = (walked.entry.index, walked.entry.term);
+                    last_index = index;
+                    let block = segments.get_mut(&last).and_then(|blocks| blocks.last_mut());
+                    let block = block.expect("an entry comes after its block");
+                    block.entries.push(EntryId { index, term, chain: walked.chain });
+                }
+                RawLogItem::Fault(fault) => {
+                    let id = segment_id(&fault.corruption.file).expect("only segments are walked");
+                    torn.insert(id, last_index + 1);
+                }
+            }
+        }
+        let has_identity = inspection.identity().is_some();
+        Self {
+            has_identity,
+            vote: inspection.vote(),
+            newest_segment: inspection.newest_segment(),
+            segments,
+            torn_ends: torn,
+        }
+    }
+
+    /// Returns the log that the broker recovers at startup, provided that the directory is consistent.
+    pub(super) fn visible_log(&self) -> Vec<EntryId> {
+        let mut log: Vec<EntryId> = Vec::new();
+        for block in self.segments.values().flatten() {
+            if let Some(kept) = block.truncates_after {
+                log.truncate(usize::try_from(kept).expect("an index fits a usize"));
+            }
+            log.extend(&block.entries);
+        }
+        log
+    }
+
+    /// Returns the last index of the visible log.
+    pub(super) fn last_index(&self) -> Index {
+        self.visible_log().last().map_or(0, |last| last.index)
+    }
+
+    /// Returns whether a file is a segment without blocks.
+    pub(super) fn is_preallocated(&self, name: &str) -> bool {
+        segment_id(name).and_then(|id| self.segments.get(&id)).is_some_and(Vec::is_empty)
+    }
+
+    /// Classifies the loss that turns this directory into `after`.
+    pub(super) fn classify_loss(&self, after: &Self) -> FileLossImpact {
+        if let Some(file) = self.inconsistent_file(after) {
+            return FileLossImpact::Inconsistent { file };
+        }
+        let (old, new) = (self.visible_log(), after.visible_log());
+        if old == new && self.vote == after.vote {
+            return FileLossImpact::Nothing;
+        }
+        let remaining = old.iter().zip(&new).take_while(|(old, new)| old == new).count() as Index;
+        let expected = DurableState { last: new.last().copied(), vote: after.vote.unwrap_or_default() };
+        FileLossImpact::Undetectable { remaining_index: remaining, expected }
+    }
+
+    /// Returns the file that reveals the loss in `after`, because it is missing or contradicts the other files. Returns
+    /// `None` if the files are consistent.
+    fn inconsistent_file(&self, after: &Self) -> Option<String> {
+        if !after.has_identity {
+            return Some(IDENTITY_FILE.into());
+        }
+        if after.newest_segment > 0 && !after.segments.contains_key(&after.newest_segment) {
+            return Some(segment(after.newest_segment));
+        }
+        if let Some((next_index, _)) =
+            (1..).zip(after.segments.keys()).find(|(next_index, id)| next_index != *id)
+        {
+            return Some(segment(next_index));
+        }
+        if let Some(id) =
+            self.segments.iter().find_map(|(id, blocks)| after.segment_revealing_gap(*id, blocks))
+        {
+            // If the truncation that covered a torn end is lost, the torn end looks like corrupt synced data.
+            let torn = after
+                .torn_ends
+                .iter()
+                .find(|(torn, next_index)| **torn < id && !after.is_hidden(**torn, **next_index));
+            return Some(segment(torn.map_or(id, |(torn, _)| *torn)));
+        }
+        let is_outdated = match after.vote {
+            None => !after.segments.is_empty(),
+            Some(vote) => vote.term < after.latest_term(),
+        };
+        is_outdated.then(|| VOTE_FILE.into())
+    }
+
+    /// Returns the next segment, if its first block reveals that blocks are missing from segment `id`.
+    fn segment_revealing_gap(&self, id: u64, blocks: &[Block]) -> Option<u64> {
+        let remaining = self.segments.get(&id).map_or(0, Vec::len);
+        let missing = blocks.get(remaining..).unwrap_or_default();
+        let first = missing.iter().find_map(Block::first_affected_index)?;
+        let (next, _) = self.segments.range(id + 1..).find(|(_, blocks)| !blocks.is_empty())?;
+        (!self.is_hidden(id, first)).then_some(*next)
+    }
+
+    /// Returns whether a segment after segment `id` truncates the log before `index`.
+    fn is_hidden(&self, id: u64, index: Index) -> bool {
+        let later = self.segments.range(id + 1..).flat_map(|(_, blocks)| blocks);
+        later.filter_map(|block| block.truncates_after).any(|kept| kept < index)
+    }
+
+    fn latest_term(&self) -> Term {
+        let entries = self.segments.values().flatten().flat_map(|block| &block.entries);
+        entries.map(|entry| entry.term).max().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entries(from: Index, to: Index, term: Term) -> Block {
+        let entry = |index| EntryId { index, term, chain: u32::try_from(index * 10 + term).unwrap() };
+        Block { truncates_after: None, entries: (from..=to).map(entry).collect() }
+    }
+
+    fn truncating(from: Index, to: Index, term: Term) -> Block {
+        Block { truncates_after: Some(from - 1), ..entries(from, to, term) }
+    }
+
+    const SYNC_MARKER: Block = Block { truncates_after: None, entries: Vec::new() };
+
+    fn vote(term: Term) -> Option<Vote> {
+        Some(Vote { term, voted_for: 1 })
+    }
+
+    /// Returns four segments: the second has a torn end, the third truncates it, and the fourth is preallocated.
+    fn intact() -> DiskModel {
+        let segments = [
+            vec![entries(1, 3, 1), entries(4, 5, 1)],
+            vec![entries(6, 6, 1), entries(7, 9, 1), SYNC_MARKER],
+            vec![truncating(8, 10, 2), entries(11, 11, 2)],
+            vec![],
+        ];
+        let torn = BTreeMap::from([(2, 10)]);
+        let segments = (1..).zip(segments).collect();
+        DiskModel { has_identity: true, vote: vote(3), newest_segment: 3, segments, torn_ends: torn }
+    }
+
+    fn effect_of(change: impl FnOnce(&mut DiskModel)) -> FileLossImpact {
+        let mut after = intact();
+        change(&mut after);
+        intact().classify_loss(&after)
+    }
+
+    fn inconsistent_at(file: impl Into<String>) -> FileLossImpact {
+        FileLossImpact::Inconsistent { file: file.into() }
+    }
+
+    #[test]
+    fn truncated_entries_are_not_part_of_the_log() {
+        let log = intact().visible_log();
+        assert!((1..).zip(&log).all(|(index, entry)| entry.index == index));
+        assert_eq!(log.iter().map(|entry| entry.term).collect::<Vec<_>>(), [1, 1, 1, 1, 1, 1, 1, 2, 2, 2, 2]);
+    }
+
+    #[test]
+    fn missing_file_makes_the_directory_inconsistent() {
+        assert_eq!(effect_of(|after| after.has_identity = false), inconsistent_at(IDENTITY_FILE));
+        assert_eq!(effect_of(|after| after.vote = None), inconsistent_at(VOTE_FILE));
+        for id in 1..=3 {
+            assert_eq!(effect_of(|after| drop(after.segments.remove(&id))), inconsistent_at(segment(id)));
+        }
+    }
+
+    #[test]
+    fn lost_preallocated_segment_is_harmless_and_vote_file_reveals_lost_last_segment() {
+        assert_eq!(effect_of(|after| drop(after.segments.remove(&4))), FileLossImpact::Nothing);
+        assert_eq!(effect_of(|after| after.segments.retain(|id, _| *id < 3)), inconsistent_at(segment(3)));
+        let last_two = |after: &mut DiskModel| {
+            after.segments.retain(|id, _| *id < 3);
+            after.newest_segment = 2;
+        };
+        let last = EntryId { index: 9, term: 1, chain: 91 };
+        let expected = DurableState { last: Some(last), vote: intact().vote.unwrap() };
+        assert_eq!(
+            effect_of(last_two),
+            FileLossImpact::Undetectable { remaining_index: 7, expected },
+            "the truncated entries are visible again"
+        );
+    }
+
+    #[test]
+    fn stale_segment_is_inconsistent_unless_a_later_truncation_hides_it() {
+        let keep =
+            |id, blocks| move |after: &mut DiskModel| after.segments.get_mut(&id).unwrap().truncate(blocks);
+        assert_eq!(effect_of(keep(1, 1)), inconsistent_at(segment(2)));
+        assert_eq!(effect_of(keep(1, 0)), inconsistent_at(segment(2)));
+        assert_eq!(effect_of(keep(2, 1)), inconsistent_at(segment(3)), "entry 7 is not hidden");
+        assert_eq!(effect_of(keep(2, 2)), FileLossImpact::Nothing, "only the sync marker is missing");
+        assert!(matches!(effect_of(keep(3, 1)), FileLossImpact::Undetectable { remaining_index: 10, .. }));
+        assert!(matches!(effect_of(keep(3, 0)), FileLossImpact::Undetectable { remaining_index: 7, .. }));
+        let mut before = intact();
+        before.segments.get_mut(&2).unwrap()[1] = entries(7, 7, 1);
+        before.segments.get_mut(&2).unwrap()[2] = entries(8, 9, 1);
+        let mut after = before.clone();
+        after.segments.get_mut(&2).unwrap().truncate(2);
+        assert_eq!(
+            before.classify_loss(&after),
+            FileLossImpact::Nothing,
+            "the truncation hides all missing entries"
+        );
+    }
+
+    #[test]
+    fn torn_end_without_its_truncation_is_the_first_inconsistency() {
+        let mut before = intact();
+        before.segments.insert(4, vec![entries(12, 12, 2)]);
+        let mut after = before.clone();
+        after.segments.insert(3, vec![]);
+        assert_eq!(before.classify_loss(&after), inconsistent_at(segment(2)));
+        after.torn_ends.clear();
+        assert_eq!(before.classify_loss(&after), inconsistent_at(segment(4)));
+    }
+
+    #[test]
+    fn stale_vote_is_detected_if_an_entry_has_a_later_term() {
+        assert_eq!(effect_of(|after| after.vote = vote(1)), inconsistent_at(VOTE_FILE));
+        let expected = DurableState { last: intact().visible_log().last().copied(), vote: vote(2).unwrap() };
+        assert_eq!(
+            effect_of(|after| after.vote = vote(2)),
+            FileLossImpact::Undetectable { remaining_index: 11, expected }
+        );
+        let hidden = |after: &mut DiskModel| {
+            after.segments.get_mut(&2).unwrap()[2] = entries(10, 10, 4);
+        };
+        let mut before = intact();
+        hidden(&mut before);
+        assert_eq!(before.classify_loss(&before), inconsistent_at(VOTE_FILE), "a truncation hides no term");
+    }
+
+    #[test]
+    fn older_copy_of_the_directory_is_always_consistent() {
+        let older = |after: &mut DiskModel| {
+            after.segments.remove(&4);
+            after.newest_segment = 2;
+            after.segments.insert(3, vec![]);
+            after.segments.insert(2, vec![entries(6, 6, 1)]);
+            after.vote = vote(1);
+        };
+        assert!(matches!(effect_of(older), FileLossImpact::Undetectable { remaining_index: 6, .. }));
+    }
+}

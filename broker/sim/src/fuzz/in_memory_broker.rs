@@ -1,0 +1,261 @@
+//! A single broker on an in-memory disk, and a follower state machine that applies the same entries.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use sequor_broker::core::{
+    BrokerCore, CHECKPOINTS_KEPT, CoreSettings, CoreStartupState, RaftTiming, RequestOrigin, StreamId,
+    applied_state::snapshot::Snapshot, time::MonotonicTime,
+};
+use sequor_protocol::{
+    BrokerId, ClusterId, Incarnation, Request, RequestId, RequestMetadata, Response, RetryClass, Timeline,
+    Token, frame, limits::TRANSACTION_WORK_UNITS_MAX,
+};
+use sequor_state::{
+    cluster::initial_state::{ClusterWideSettings, InitialClusterConfig, Member},
+    cpu_cost::CostMeter,
+    entry_effects::{EntryEffectIter, FEATURE_LEVEL},
+    state_machine::StateMachine,
+};
+use sequor_wal::{
+    BrokerIdentity, Checkpoint, IoPriority, RecoveredLog, WriteTask, disk::memory::MemoryDisk, open_trimmed,
+};
+
+const CLUSTER: ClusterId = ClusterId([7; 16]);
+const TIMELINE: Timeline = Timeline([8; 16]);
+const TICK_US: u64 = 100_000;
+const STREAM: StreamId = StreamId(1);
+/// The size of deliveries in bytes, as in the real driver.
+const DELIVERY_BYTES: usize = 256 << 10;
+/// Maximum number of event-loop iterations that one event may cause.
+const ITERATIONS_MAX: usize = 10_000;
+/// Maximum CPU cost of one iteration or entry, in work units: that of the most expensive request, plus a margin for
+/// others.
+const ITERATION_WORK_UNITS_MAX: u64 = 4 * TRANSACTION_WORK_UNITS_MAX as u64;
+const DISK_NEVER_FAILS: &str = "a disk in memory does not fail";
+
+/// The leader of a single-broker cluster.
+#[derive(Debug)]
+pub(super) struct SingleNodeBroker {
+    pub(super) core: BrokerCore,
+    disk: MemoryDisk,
+    /// The state of a follower, and the index of the last entry that it has applied.
+    replica: (StateMachine, u64),
+    now: MonotonicTime,
+    last_id: u64,
+    /// The fencing tokens that each request carries.
+    pub(super) tokens: Vec<Token>,
+}
+
+impl SingleNodeBroker {
+    pub(super) fn new() -> Self {
+        let (disk, initial_config) =
+            (MemoryDisk::new(), InitialClusterConfig::new(members(), ClusterWideSettings::default()));
+        let initial_config = initial_config.expect("one member is a cluster");
+        initial_config.checkpoint(CLUSTER).save(&disk, &IoPriority::high()).expect(DISK_NEVER_FAILS);
+        let (core, replica) = (start(&disk, MonotonicTime(0)), (StateMachine::new(&initial_config), 0));
+        let mut broker = Self { core, disk, replica, now: MonotonicTime(0), last_id: 0, tokens: Vec::new() };
+        broker.elect();
+        broker
+    }
+
+    pub(super) fn log_time_ms(&self) -> u64 {
+        self.core.log_time_ms(self.now)
+    }
+
+    /// Sends requests concurrently. Returns the response to each, after checking that there is exactly one, and that it
+    /// fits its frame. A request that the client library would not send gets the library's error.
+    pub(super) fn call_all(&mut self, requests: &[Request]) -> Vec<Response> {
+        let context =
+            RequestMetadata { timeout_ms: 60_000, tokens: self.tokens.clone(), ..RequestMetadata::default() };
+        let mut responses = BTreeMap::new();
+        for request in requests {
+            self.last_id += 1;
+            let caller =
+                RequestOrigin { stream: STREAM, id: RequestId(self.last_id), ..RequestOrigin::default() };
+            match frame::encode_request(caller.id, &context, request) {
+                Ok(_) => self.core.handle_request(self.now, caller, &context, request.clone()),
+                Err(rejection) => _ = responses.insert(caller.id, Response::Rejected(rejection)),
+            }
+        }
+        for (id, response) in self.run() {
+            assert!(responses.insert(id, response).is_none(), "request {id} has two responses");
+        }
+        assert_eq!(responses.len(), requests.len(), "each request has a response");
+        responses.into_values().collect()
+    }
+
+    /// Sends one request, and retries it as long as the error is temporary.
+    pub(super) fn call(&mut self, request: impl Into<Request>) -> Response {
+        let request = [request.into()];
+        for _ in 0..ITERATIONS_MAX {
+            match self.call_all(&request).swap_remove(0) {
+                Response::Rejected(rejection) if rejection.class() == RetryClass::Backoff => self.wait(1),
+                response => return response,
+            }
+        }
+        panic!("a temporary error does not end");
+    }
+
+    /// Starts a subscription or a watch. Returns the deliveries up to the end of the log, and checks that each fits
+    /// into a protocol frame.
+    pub(super) fn read_stream(&mut self, request: impl Into<Request>) -> Vec<Response> {
+        let mut deliveries = Vec::new();
+        self.call(request);
+        let id = RequestId(self.last_id);
+        self.core.handle_delivery_consumed(STREAM, id);
+        while let Some(reply) = self.core.poll_delivery(DELIVERY_BYTES) {
+            deliveries.push(assert_fits_frame(id, reply.response));
+            assert!(deliveries.len() < ITERATIONS_MAX, "the deliveries do not end");
+            self.core.handle_delivery_consumed(STREAM, id);
+        }
+        assert_eq!(self.core.poll_panic(), None);
+        self.core.handle_unsubscribed(STREAM, id);
+        deliveries
+    }
+
+    /// Advances the time by this many ticks of 100 ms.
+    pub(super) fn wait(&mut self, ticks: usize) {
+        for _ in 0..ticks {
+            self.now = self.now + TICK_US;
+            self.core.handle_tick(self.now);
+            assert!(self.run().is_empty(), "no request is open");
+        }
+    }
+
+    /// Writes a checkpoint, and removes the segments that are no longer needed.
+    pub(super) fn checkpoint(&mut self) {
+        let state = self.core.freeze().expect("the log is readable");
+        let (retention_bounds, _) =
+            state.save(&self.disk, &IoPriority::high()).expect("the checkpoint is readable");
+        Checkpoint::prune(&self.disk, CHECKPOINTS_KEPT).expect(DISK_NEVER_FAILS);
+        self.core.handle_checkpoint(retention_bounds);
+        if let Some(removal) = self.core.poll_segment_deletion() {
+            removal.run().expect(DISK_NEVER_FAILS);
+            self.core.handle_segments_removed();
+        }
+    }
+
+    /// Restarts the broker from its newest checkpoint.
+    pub(super) fn restart(&mut self) {
+        self.core = start(&self.disk, self.now);
+        self.elect();
+    }
+
+    /// Restores a backup of this broker's state as the initial state of a new cluster.
+    pub(super) fn restore_backup(&self) {
+        let snapshot = Snapshot::oldest(&self.disk, self.core.log().first_index()).expect(DISK_NEVER_FAILS);
+        let Snapshot { index, content, .. } = snapshot.expect("a checkpoint matches the log");
+        let checkpoint = Checkpoint::decode(index, &content).expect("the checkpoint file is intact");
+        let state = CoreStartupState::from_checkpoint(&checkpoint).expect("the checkpoint is readable");
+        let state = state.replay(self.core.log()).expect("the log follows from the checkpoint");
+        assert_eq!(state.state().hash(), self.core.state().hash(), "a backup holds the broker's state");
+        let renewed = state.into_new_cluster(members(), 1 << 31).expect("one member is a cluster");
+        CoreStartupState::from_checkpoint(&renewed.checkpoint())
+            .expect("a new cluster starts from the restored state");
+    }
+
+    fn elect(&mut self) {
+        while !self.core.is_leader() {
+            self.wait(1);
+        }
+    }
+
+    /// Runs the core until it is idle. Returns the responses.
+    fn run(&mut self) -> Vec<(RequestId, Response)> {
+        let (core, now, mut responses) = (&mut self.core, self.now, Vec::new());
+        for iterations in 0.. {
+            assert!(iterations < ITERATIONS_MAX, "the work does not end");
+            let meter = CostMeter::start();
+            core.run_iteration(now, 0);
+            while let Some(reply) = core.poll_reply() {
+                responses.push((reply.caller.id, assert_fits_frame(reply.caller.id, reply.response)));
+            }
+            assert!(
+                meter.units() <= ITERATION_WORK_UNITS_MAX,
+                "one iteration takes {} work units",
+                meter.units()
+            );
+            assert_eq!(core.poll_panic(), None);
+            assert!(core.halted().is_none(), "the broker has halted: {:?}", core.halted());
+            while let Some(task) = core.poll_preallocate(now) {
+                core.handle_preallocated(now, task.run().expect(DISK_NEVER_FAILS));
+            }
+            match core.poll_write_task(now).as_ref().map(WriteTask::run) {
+                Some(done) => core.handle_synced(now, done.expect(DISK_NEVER_FAILS)),
+                None if core.needs_iteration() => {}
+                None => break,
+            }
+        }
+        self.replicate();
+        responses
+    }
+
+    /// Applies the new entries as a follower does.
+    fn replicate(&mut self) {
+        let (state, applied) = &mut self.replica;
+        for index in *applied + 1..=self.core.applied_index() {
+            let data = self.core.log().entry(index).expect("an applied entry is readable").data;
+            if data.is_empty() {
+                continue;
+            }
+            let (meter, effects) =
+                (CostMeter::start(), EntryEffectIter::open(data).expect("the entry has an envelope"));
+            assert!(
+                state.begin_entry(index, effects.header.log_time_ms, effects.header.wall_ms),
+                "log time never decreases"
+            );
+            for effect in effects {
+                let applied = state.apply(&effect.expect("the effect is readable"));
+                assert!(applied.is_ok(), "a follower evaluates entry {index} differently");
+            }
+            assert!(
+                meter.units() <= ITERATION_WORK_UNITS_MAX,
+                "entry {index} takes {} work units",
+                meter.units()
+            );
+        }
+        if self.core.applied_index() >= *applied {
+            *applied = self.core.applied_index();
+            assert_eq!(state.hash(), self.core.state().hash(), "leader and follower have the same state");
+        }
+    }
+}
+
+fn members() -> Vec<Member> {
+    vec![Member { id: BrokerId(1), address: "broker-1:7400".into(), certificate: [1; 32] }]
+}
+
+/// Starts a core from the newest checkpoint on a disk.
+fn start(disk: &MemoryDisk, now: MonotonicTime) -> BrokerCore {
+    let checkpoint = Checkpoint::load_latest(disk).expect(DISK_NEVER_FAILS).expect("the genesis is there");
+    let state = CoreStartupState::from_checkpoint(&checkpoint).expect("the checkpoint is readable");
+    let identity =
+        BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: 1, incarnation: Some([1; 16]) };
+    let sizes =
+        sequor_wal::LogSettings { segment_bytes: 3 << 20, block_bytes_max: 5 << 18, ..Default::default() };
+    let opened = open_trimmed(state.position(), Arc::new(disk.clone()), &identity, sizes, |_, _| {});
+    let RecoveredLog { log, commit, .. } = opened.expect("the log is readable");
+    let settings = CoreSettings {
+        retention: Default::default(),
+        cluster: CLUSTER,
+        timeline: TIMELINE,
+        broker: BrokerId(1),
+        incarnation: Incarnation([1; 16]),
+        tick_us: TICK_US,
+        timing: RaftTiming { heartbeat_ticks: 1, election_ticks: 3 },
+        feature_level: FEATURE_LEVEL,
+        seed: 1,
+    };
+    BrokerCore::new(settings, state, log, commit, now)
+}
+
+/// Checks that a response fits into a protocol frame. Otherwise the client would get an error for a request that may be
+/// committed.
+fn assert_fits_frame(id: RequestId, response: Response) -> Response {
+    if let Err(rejection) = frame::encode_response(id, &response) {
+        let kind: String =
+            format!("{response:?}").chars().take_while(|character| character.is_alphabetic()).collect();
+        panic!("the response {kind} does not fit its frame: {rejection}");
+    }
+    response
+}

@@ -1,0 +1,193 @@
+//! Fuzzes a broker with valid requests at the documented limits, with checkpoints, trims, backups and restarts in
+//! between.
+//!
+//! The input is a sequence of choices for the generator in `boundary_values`. These invariants must hold:
+//!
+//! 1. Nothing panics, and the broker does not halt.
+//! 2. Each request gets exactly one response, and each response fits its frame.
+//! 3. The broker stores the writes that it has acknowledged, and no others. It accepts the pagination cursors that it
+//!    returns.
+//! 4. A retried transaction is not written again.
+//! 5. A follower, a checkpoint and a backup have the leader's state.
+//! 6. The CPU cost of each event-loop iteration is bounded.
+
+mod in_memory_broker;
+mod kv_model;
+
+use bytes::Bytes;
+use sequor_protocol::{
+    Acks, AppendRequest, IdempotencyKey, KeyRange, OpResult, ProducerInfo, RangeQuery, RangeRequest, Request,
+    Response, RetainRequest, Sequence, SubscribeRequest, TrimRequest, WatchRequest,
+    batch::{BatchBuilder, Record},
+    limits::{
+        BATCH_BYTES_MAX, BATCH_RECORDS_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, LIST_MAX,
+        TOKENS_MAX,
+    },
+};
+
+use self::{in_memory_broker::SingleNodeBroker, kv_model::KeyLeaseModel};
+use crate::boundary_values::{RandomChoices, RequestGenerator};
+
+/// Maximum number of actions for one input.
+const ACTIONS_MAX: usize = 48;
+/// How long the broker remembers an idempotency key, in milliseconds.
+const IDEMPOTENCY_MS: u64 = 60_000;
+
+/// Runs the input as a sequence of valid requests at the limits, mixed with checkpoints, trims, backups and restarts.
+/// Panics if the broker's state diverges from a model, or an iteration exceeds its CPU budget.
+pub fn limits(data: &[u8]) {
+    let (broker, generator) = (SingleNodeBroker::new(), RequestGenerator::new(LIST_MAX + 88));
+    let mut harness = LimitsHarness {
+        broker,
+        generator,
+        model: KeyLeaseModel::default(),
+        producers: Vec::new(),
+        transactions: 0,
+    };
+    let mut source = RandomChoices::new(data);
+    for _ in 0..ACTIONS_MAX {
+        if source.is_exhausted() {
+            break;
+        }
+        harness.act(&mut source);
+    }
+    harness.broker.checkpoint();
+    harness.broker.restart();
+    harness.check_keys(data.len().is_multiple_of(2));
+}
+
+#[derive(Debug)]
+struct LimitsHarness {
+    broker: SingleNodeBroker,
+    generator: RequestGenerator,
+    model: KeyLeaseModel,
+    /// The named producers, each with its next sequence number.
+    producers: Vec<ProducerInfo>,
+    /// Number of idempotency keys that were used.
+    transactions: u128,
+}
+
+impl LimitsHarness {
+    fn act(&mut self, source: &mut RandomChoices<'_>) {
+        match source.below(32) {
+            0..=20 => self.send(source),
+            21 => self.append(source),
+            22 => self.read_stream(source),
+            23 | 24 => self.broker.wait(source.size(256)),
+            25 | 26 => self.broker.checkpoint(),
+            27 | 28 => self.trim(source),
+            29 => self.broker.restart(),
+            30 => self.broker.restore_backup(),
+            _ => self.check_keys(source.one_in(2)),
+        }
+        let sessions = self.broker.core.state().sessions();
+        self.model.expire(|lease| sessions.is_alive(lease));
+    }
+
+    fn send(&mut self, source: &mut RandomChoices<'_>) {
+        let until_ms = self.broker.log_time_ms() + IDEMPOTENCY_MS;
+        let requests = self.generator.draw(source).into_iter().map(|input| {
+            self.transactions += 1;
+            input.into_request(IdempotencyKey { id: self.transactions.to_be_bytes(), until_ms })
+        });
+        let requests: Vec<_> = requests.collect();
+        let responses = self.broker.call_all(&requests);
+        for (request, response) in requests.iter().zip(&responses) {
+            self.generator.observe(response);
+            self.model.apply(request, response);
+            self.observe(response);
+        }
+        if let ([request], [Response::Txn(first)]) = (&requests[..], &responses[..])
+            && source.one_in(4)
+        {
+            let Response::Txn(retried) = self.broker.call(request.clone()) else {
+                panic!("the retry of a committed transaction is rejected");
+            };
+            assert!(retried.duplicate && retried.revision == first.revision, "a retry is written again");
+        }
+    }
+
+    fn observe(&mut self, response: &Response) {
+        match response {
+            Response::OpenProducer(producer) => self.producers.push(producer.clone()),
+            Response::Txn(done) => {
+                if let Some(OpResult::Fenced { token }) = done.results.first() {
+                    self.broker.tokens.insert(0, *token);
+                    self.broker.tokens.truncate(TOKENS_MAX);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Appends one large batch, or a small one for each producer.
+    fn append(&mut self, source: &mut RandomChoices<'_>) {
+        let producers = if source.one_in(2) { self.producers.len() } else { 1 };
+        let mut record = Record::new(vec![b'v'; source.size(BATCH_BYTES_MAX / producers.max(1))]);
+        if producers == 1 {
+            record.key = source.one_in(2).then(|| vec![b'n'; source.size(KEY_BYTES_MAX)].into());
+            let name = Bytes::from(vec![b'h'; source.size(HEADER_NAME_BYTES_MAX)]);
+            let headers = if source.one_in(3) { source.size(HEADERS_MAX) } else { 0 };
+            record = (0..headers).fold(record, |record, _| record.with_header(name.clone(), ""));
+        }
+        let mut batch = BatchBuilder::new();
+        let records = if producers == 1 { source.size(BATCH_RECORDS_MAX) } else { 1 };
+        while batch.count() < records && batch.push(&record).is_ok() {}
+        if batch.is_empty() {
+            return;
+        }
+        let append = |producer: &mut ProducerInfo| {
+            let sealed = batch.clone().seal(producer.id, producer.epoch, producer.next);
+            producer.next = producer.next.plus(batch.count() as u64);
+            Request::from(AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch: sealed })
+        };
+        let requests: Vec<_> = self.producers.iter_mut().take(producers).map(append).collect();
+        for response in self.broker.call_all(&requests) {
+            assert!(matches!(response, Response::Append(_)), "a valid batch is rejected: {response:?}");
+        }
+    }
+
+    fn read_stream(&mut self, source: &mut RandomChoices<'_>) {
+        if source.one_in(3) {
+            self.broker.read_stream(SubscribeRequest::all(self.broker.core.first_offset()));
+            return;
+        }
+        let (keys, from) = (self.generator.keys(source), Some(self.generator.revision(source)));
+        let (snapshot, previous, replays) = (source.one_in(3), source.one_in(2), source.one_in(3));
+        self.broker.read_stream(WatchRequest { keys, from, snapshot, previous, replay_from_log: replays });
+    }
+
+    /// Trims all records, compacts all old revisions, and lets the broker delete the segments.
+    fn trim(&mut self, source: &mut RandomChoices<'_>) {
+        let state = self.broker.core.state();
+        let (before, oldest) = (state.end(), Some(state.kv().revision()));
+        self.broker.call(RetainRequest { oldest, history_ms: None });
+        for _ in 0..source.size(4) {
+            self.broker.call(TrimRequest { before, reclaim_now: true });
+            self.broker.checkpoint();
+            self.broker.wait(12);
+        }
+    }
+
+    /// Lists all keys page by page, and compares them with the model.
+    fn check_keys(&mut self, descending: bool) {
+        let sessions = self.broker.core.state().sessions();
+        self.model.expire(|lease| sessions.is_alive(lease));
+        let mut listed = Vec::new();
+        let mut next = Some(RangeQuery { descending, ..RangeQuery::new(KeyRange::all()) });
+        while let Some(query) = next {
+            let page = match self.broker.call(RangeRequest { query: query.clone(), history: false }) {
+                Response::Range(page) => page,
+                other => panic!("a page of the keys is rejected: {other:?}"),
+            };
+            next = query.next_page(&page);
+            assert!(next.is_none() || !page.page.items.is_empty(), "a list makes no progress");
+            listed.extend(page.page.items.into_iter().map(|item| (item.key, item.lease)));
+        }
+        if descending {
+            listed.reverse();
+        }
+        let expected = self.model.0.iter().map(|(key, lease)| (key.clone(), *lease));
+        assert!(expected.eq(listed), "the broker does not hold exactly the acknowledged writes");
+    }
+}

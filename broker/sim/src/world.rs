@@ -1,0 +1,766 @@
+//! The simulated world: a cluster and its clients in one thread, driven by one event queue in order of virtual time.
+//!
+//! Everything that takes time in a real cluster is a simulation event: the arrival of a message, a write, a sync, a
+//! tick. The seed breaks ties between events in the same microsecond. A run therefore depends only on its seed and its
+//! fault schedule, which its [trace](SimulationSummary::trace) verifies.
+
+use std::{
+    collections::BTreeMap,
+    panic::{self, AssertUnwindSafe},
+};
+
+use bytes::Bytes;
+use rand_chacha::{
+    ChaCha8Rng,
+    rand_core::{Rng, SeedableRng},
+};
+use sequor_broker::core::{BrokerCore, time::MonotonicTime};
+use sequor_protocol::{BrokerId, BrokerStatus};
+use sequor_state::{
+    cluster::initial_state::{ClusterWideSettings, InitialClusterConfig, Member},
+    cpu_cost::CostMeter,
+};
+
+use super::{
+    brokers::{
+        clock::SimClock,
+        machine::{ELECTION_TIMEOUT_US, MachineConfig, SimMachine, TIMELINE},
+    },
+    checks::{
+        disk_usage,
+        flow_control::FlowControlChecker,
+        invariants::{InvariantChecker, InvariantViolation, violated},
+        response_checker::ResponseChecker,
+        session_expiry::SessionExpiryChecker,
+    },
+    client::{
+        SimClient,
+        history_recorder::{HistoryRecorder, entries},
+    },
+    coverage::StateCoverageCounters,
+    faults::{self, Fault, FaultProfile, FaultSchedule, file_loss::FileLossTracker},
+    membership_change_workload::{NEW_BROKERS, SimOperator},
+    network::{
+        NetworkConditions, SimNetwork,
+        connection::{ClientEnd, Connections, MessageToBroker, MessageToClient},
+    },
+    random::within,
+};
+
+/// The end of the fault phase. After this time, the cluster must become quiescent.
+const FAULT_PHASE_END: MonotonicTime = MonotonicTime::from_ms(60_000);
+/// The end of the fault phase in the profiles with much data, where each second costs far more to simulate.
+const SHORT_FAULT_PHASE_END: MonotonicTime = MonotonicTime::from_ms(15_000);
+/// Interval between two checks of the brokers' disks during the fault phase, in microseconds.
+const DISK_CHECK_INTERVAL_US: u64 = 10_000_000;
+/// Number of entries between two checkpoints in [`FaultProfile::Limits`], whose states are large.
+const LIMITS_CHECKPOINT_ENTRIES: u64 = 200;
+/// Time after the last fault within which the cluster must be healthy again, in microseconds.
+pub(super) const RECOVERY_TIMEOUT_US: u64 = 10 * ELECTION_TIMEOUT_US;
+/// The recovery timeout that replaces `RECOVERY_TIMEOUT_US` if an fsync takes longer than an election timeout. It
+/// allows for ten elections with eight fsyncs each.
+const SLOW_DISKS_RECOVERY_TIMEOUT_US: u64 = 25_000_000;
+/// Share of runs, per mille, in which all disks are slow.
+const ALL_DISKS_SLOW_PER_MILLE: u64 = 40;
+const MOST_DISKS_SLOW_PER_MILLE: u64 = 40;
+/// In [`FaultProfile::Busy`], an election after this time is a violation. The time before it is a warm-up, in which the
+/// brokers measure how slow their CPUs are.
+const STABLE_LEADER_FROM: MonotonicTime = MonotonicTime::from_ms(15_000);
+/// In [`FaultProfile::Narrow`], an election after this time is a violation.
+const NARROW_STABLE_LEADER_FROM: MonotonicTime = MonotonicTime::from_ms(2_000);
+/// Maximum number of messages in flight from one broker to another. It is low, so that runs actually reach it.
+const PEER_QUEUE_MAX: usize = 32;
+/// Maximum size of a chain of batches in the index, in bytes. It is small, so that a chain fits into a small segment,
+/// and a topic has many extents.
+const CHAIN_BYTES_MAX: u32 = 4 << 10;
+/// Maximum number of events in a run: more than a hundred times the average.
+const EVENTS_MAX: u64 = 50_000_000;
+/// Time after the last fault within which the cluster must be quiescent, in microseconds.
+const QUIESCENCE_TIMEOUT_US: u64 = 50_000_000;
+
+/// An event of the simulated world.
+#[derive(Debug)]
+pub(super) enum SimEvent {
+    Tick { broker: u64, boot: u64 },
+    LoopIteration { broker: u64, boot: u64 },
+    Written { broker: u64, boot: u64 },
+    Synced { broker: u64, boot: u64 },
+    BackgroundTasks { broker: u64, boot: u64 },
+    Datagram { from: u64, to: u64, bytes: Bytes },
+    // A broker's uplink is free for the next burst of packets.
+    Transmit { broker: u64 },
+    // A burst of packets arrives, but completes no message.
+    Burst { from: u64, to: u64 },
+    PeerLost { broker: u64, peer: u64 },
+    ToBroker { connection: u64, message: MessageToBroker },
+    ToClient { connection: u64, message: MessageToClient },
+    Wake { client: usize },
+    Fault(Fault),
+    // The operator takes its next action.
+    RunOperator,
+    // A peer notifies the broker that it was removed from the cluster.
+    Removed { broker: u64, boot: u64 },
+    Start { broker: u64 },
+    // The next chunk of a snapshot reaches a broker.
+    SnapshotChunk { broker: u64, source: u64, boot: u64 },
+    Resume { broker: u64, boot: u64 },
+    // A CPU-starved broker has to wait for its next time slice.
+    WaitForCpu { broker: u64, wait_us: u64, until: MonotonicTime },
+    Drain { broker: u64, boot: u64, down_us: Option<u64> },
+    Stop { broker: u64, boot: u64, down_us: Option<u64> },
+    // A broker whose disk has lost data tries to rejoin.
+    Rejoin { broker: u64 },
+    // A broker that has lost its vote queries its peers.
+    RecoverVote { broker: u64 },
+    // A broker that has lost its newest segments queries its peers.
+    RecoverLogTail { broker: u64 },
+    // The deadline by which the leader must have notified the broker of its lost entries.
+    CheckLossDetected { broker: u64 },
+}
+
+/// The statistics and the trace checksum of a simulation run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SimulationSummary {
+    /// Number of simulation events that were processed.
+    pub events: u64,
+    /// Number of batches that were acknowledged to clients.
+    pub acknowledged: u64,
+    /// Number of records that readers received.
+    pub delivered: u64,
+    /// Number of duplicate batches that the brokers detected. Each broker counts only since its last restart.
+    pub duplicates: u64,
+    /// Number of broker crashes.
+    pub crashes: u64,
+    /// Virtual time until the cluster was quiescent, in microseconds.
+    pub quiescent_us: u64,
+    /// Checksum of everything that happened: the time of each event, the number of random draws before it,
+    /// and every byte that arrived.
+    pub trace: u32,
+    /// Coverage counters: the states that the run has reached.
+    pub coverage: StateCoverageCounters,
+}
+
+impl SimulationSummary {
+    /// Adds the results of another run, except its trace.
+    pub fn add(&mut self, other: &Self) {
+        self.events += other.events;
+        self.acknowledged += other.acknowledged;
+        self.delivered += other.delivered;
+        self.duplicates += other.duplicates;
+        self.crashes += other.crashes;
+        self.quiescent_us += other.quiescent_us;
+        self.coverage.add(&other.coverage);
+    }
+}
+
+/// The whole state of a simulation: machines, clients, network, event queue and checkers.
+#[derive(Debug)]
+pub(super) struct SimWorld {
+    pub(super) now: MonotonicTime,
+    pub(super) random: ChaCha8Rng,
+    pub(super) events: BTreeMap<(MonotonicTime, u64), SimEvent>,
+    tie_breaker: u64,
+    pub(super) machines: Vec<SimMachine>,
+    pub(super) clients: Vec<SimClient>,
+    pub(super) connections: Connections,
+    pub(super) network: SimNetwork,
+    pub(super) checker: InvariantChecker,
+    /// The end of the fault phase.
+    pub(super) fault_phase_end: MonotonicTime,
+    /// The time after which an election is a violation.
+    stable_leader_from: Option<MonotonicTime>,
+    pub(super) recorder: HistoryRecorder,
+    pub(super) response_checker: ResponseChecker,
+    pub(super) session_expiry: SessionExpiryChecker,
+    /// When a leader last sent a heartbeat.
+    #[cfg(feature = "virtual")]
+    pub(super) last_heartbeat_at: MonotonicTime,
+    /// Present in [`FaultProfile::Narrow`], whose links are slow but lose nothing.
+    pub(super) flow_control_checker: Option<FlowControlChecker>,
+    pub(super) coverage: StateCoverageCounters,
+    pub(super) losses: FileLossTracker,
+    pub(super) operator: SimOperator,
+    /// Events that are queued for paused brokers, in order.
+    pub(super) deferred: BTreeMap<u64, Vec<SimEvent>>,
+    /// Events that are queued for frozen clients.
+    deferred_for_clients: BTreeMap<usize, Vec<SimEvent>>,
+    pub(super) trace: crc32fast::Hasher,
+    /// Maximum number of events. A run that exceeds it is considered livelocked.
+    events_max: u64,
+    pub(super) summary: SimulationSummary,
+    /// Counts the work units of the broker that is currently running.
+    pub(super) meter: CostMeter,
+}
+
+/// Runs the simulation for a seed to its end, and checks all invariants.
+///
+/// # Errors
+/// Returns the first violation. A panic of a broker or a client counts as a violation.
+pub fn run(seed: u64, profile: FaultProfile) -> Result<SimulationSummary, InvariantViolation> {
+    let (world, schedule) = SimWorld::new(seed, profile);
+    world.run_catching_panics(schedule)
+}
+
+/// Returns the fault schedule for a seed.
+#[must_use]
+pub fn fault_schedule(seed: u64, profile: FaultProfile) -> FaultSchedule {
+    SimWorld::new(seed, profile).1
+}
+
+/// Runs the simulation for a seed with the given fault schedule instead of its own.
+///
+/// # Errors
+/// Returns the first violation. A panic of a broker or a client counts as a violation.
+pub fn replay(
+    seed: u64,
+    profile: FaultProfile,
+    schedule: FaultSchedule,
+) -> Result<SimulationSummary, InvariantViolation> {
+    SimWorld::new(seed, profile).0.run_catching_panics(schedule)
+}
+
+/// Minimizes the fault schedule of a failing seed. Removes groups of consecutive faults, from half the schedule down to
+/// single faults, as long as the simulation still fails. Returns the remaining schedule and its violation.
+///
+/// # Errors
+/// Returns the summary of the run if the seed does not fail.
+pub fn shrink(
+    seed: u64,
+    profile: FaultProfile,
+) -> Result<(FaultSchedule, InvariantViolation), SimulationSummary> {
+    let mut smallest = fault_schedule(seed, profile);
+    let mut violation = match replay(seed, profile, smallest.clone()) {
+        Ok(summary) => return Err(summary),
+        Err(violation) => violation,
+    };
+    let mut size = smallest.len().div_ceil(2);
+    while size > 0 {
+        let (before, mut at) = (smallest.len(), 0);
+        while at < smallest.len() {
+            let shorter = smallest.without(at..(at + size).min(smallest.len()));
+            match replay(seed, profile, shorter.clone()) {
+                Err(error) => (smallest, violation) = (shorter, error),
+                Ok(_) => at += size,
+            }
+        }
+        // Repeat until nothing changes: removing one fault can make other faults unnecessary.
+        if size > 1 || smallest.len() == before {
+            size /= 2;
+        }
+    }
+    Ok((smallest, violation))
+}
+
+impl SimWorld {
+    fn new(seed: u64, profile: FaultProfile) -> (Self, FaultSchedule) {
+        let mut random = ChaCha8Rng::seed_from_u64(seed);
+        let brokers = match (profile, within(&mut random, (1, 100))) {
+            (FaultProfile::Quiet | FaultProfile::Narrow, _) | (_, 31..) => 3,
+            (_, 6..=30) => 5,
+            (FaultProfile::Loss | FaultProfile::Congested, _) => 3,
+            _ => 1,
+        };
+        let settings =
+            ClusterWideSettings { chain_bytes_max: CHAIN_BYTES_MAX, ..ClusterWideSettings::default() };
+        let initial = initial_config_with(brokers, settings);
+        let new_brokers = if profile == FaultProfile::Members { NEW_BROKERS } else { 0 };
+        let has_import = matches!(profile, FaultProfile::Narrow | FaultProfile::Congested);
+        let config = if has_import || matches!(profile, FaultProfile::Busy | FaultProfile::Limits) {
+            MachineConfig::LARGE
+        } else {
+            MachineConfig::SMALL
+        };
+        let mut machine = |id| SimMachine::new(id, &initial, config, SimClock::draw(&mut random));
+        let mut machines: Vec<SimMachine> = (1..=brokers + new_brokers).map(&mut machine).collect();
+        machines.iter_mut().for_each(|machine| machine.awaits_join = machine.id > brokers);
+        // Disable checkpoints in these runs. The expectations of `FaultProfile::Loss` assume an untrimmed log. A
+        // checkpoint would also mask most recovery bugs, because it records how long the log must be. In
+        // `FaultProfile::Narrow`, the follower must catch up from the log instead of a snapshot.
+        if matches!(profile, FaultProfile::Loss | FaultProfile::Narrow)
+            || profile == FaultProfile::Swarm && seed % 4 == 3
+        {
+            machines.iter_mut().for_each(|machine| machine.checkpoint_interval = None);
+        }
+        if profile == FaultProfile::Swarm {
+            let slow = match within(&mut random, (1, 1000)) {
+                ..=ALL_DISKS_SLOW_PER_MILLE => machines.len(),
+                draw if draw <= ALL_DISKS_SLOW_PER_MILLE + MOST_DISKS_SLOW_PER_MILLE => {
+                    machines.len() / 2 + 1
+                }
+                _ => 0,
+            };
+            machines[..slow].iter_mut().for_each(|machine| machine.has_slow_disk = true);
+        }
+        let mut clients = SimClient::initial_clients(&(1..=brokers).collect::<Vec<_>>(), &mut random);
+        if profile == FaultProfile::Busy {
+            machines.iter_mut().for_each(|machine| machine.has_slow_cpu = true);
+            clients.iter_mut().for_each(|client| client.sends_large_requests = true);
+        }
+        if profile == FaultProfile::Limits {
+            machines
+                .iter_mut()
+                .for_each(|machine| machine.checkpoint_interval = Some(LIMITS_CHECKPOINT_ENTRIES));
+            clients[0].probe_limits();
+        }
+        if has_import {
+            clients[1].start_import();
+        }
+        let targets = brokers + new_brokers;
+        let fault_phase_end = if has_import || profile == FaultProfile::Limits {
+            SHORT_FAULT_PHASE_END
+        } else {
+            FAULT_PHASE_END
+        };
+        let schedule = faults::schedule(&mut random, profile, targets, clients.len(), fault_phase_end);
+        let losses = FileLossTracker::new(profile);
+        let network = SimNetwork::new(NetworkConditions::HEALTHY, Some(PEER_QUEUE_MAX));
+        let mut world = Self {
+            clients,
+            losses,
+            network,
+            fault_phase_end,
+            events_max: EVENTS_MAX,
+            ..Self::empty(machines, random)
+        };
+        if profile == FaultProfile::Members {
+            world.checker.track_membership(&initial);
+            world.schedule_at(MonotonicTime::from_ms(1_000), SimEvent::RunOperator);
+        }
+        world.stable_leader_from = match profile {
+            FaultProfile::Busy => Some(STABLE_LEADER_FROM),
+            FaultProfile::Narrow => Some(NARROW_STABLE_LEADER_FROM),
+            _ => None,
+        };
+        world.flow_control_checker = (profile == FaultProfile::Narrow).then(FlowControlChecker::default);
+        (world, schedule)
+    }
+
+    /// Creates a world with these machines and no clients.
+    pub(super) fn empty(machines: Vec<SimMachine>, random: ChaCha8Rng) -> Self {
+        Self {
+            now: MonotonicTime(0),
+            random,
+            events: BTreeMap::new(),
+            tie_breaker: 0,
+            machines,
+            clients: Vec::new(),
+            connections: Connections::default(),
+            network: SimNetwork::new(NetworkConditions::HEALTHY, None),
+            checker: InvariantChecker::default(),
+            fault_phase_end: FAULT_PHASE_END,
+            stable_leader_from: None,
+            recorder: HistoryRecorder::default(),
+            response_checker: ResponseChecker::default(),
+            session_expiry: SessionExpiryChecker::default(),
+            #[cfg(feature = "virtual")]
+            last_heartbeat_at: MonotonicTime(0),
+            flow_control_checker: None,
+            coverage: StateCoverageCounters::default(),
+            losses: FileLossTracker::default(),
+            operator: SimOperator::default(),
+            deferred: BTreeMap::new(),
+            deferred_for_clients: BTreeMap::new(),
+            trace: crc32fast::Hasher::new(),
+            events_max: u64::MAX,
+            summary: SimulationSummary::default(),
+            meter: CostMeter::start(),
+        }
+    }
+
+    /// Runs the world to its end. Converts a panic of a broker or a client into a violation, so that the report
+    /// includes the seed.
+    fn run_catching_panics(self, schedule: FaultSchedule) -> Result<SimulationSummary, InvariantViolation> {
+        // The world is dropped after a panic, so its state does not matter.
+        panic::catch_unwind(AssertUnwindSafe(|| self.run(schedule))).unwrap_or_else(|payload| {
+            let text = payload.downcast_ref::<String>().map(String::as_str);
+            let message = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no message");
+            Err(InvariantViolation(format!("a broker or client panicked: {message}")))
+        })
+    }
+
+    fn run(mut self, schedule: FaultSchedule) -> Result<SimulationSummary, InvariantViolation> {
+        match self.brokers().end() {
+            1 => self.coverage.record("one broker"),
+            5 => self.coverage.record("five brokers"),
+            _ => {}
+        }
+        let slow = self.machines.iter().filter(|machine| machine.has_slow_disk).count();
+        let healthy_within_us = if slow > 0 { SLOW_DISKS_RECOVERY_TIMEOUT_US } else { RECOVERY_TIMEOUT_US };
+        if slow > 0 {
+            self.coverage.record(if slow == self.machines.len() {
+                "all disks slow"
+            } else {
+                "most disks slow"
+            });
+        }
+        for broker in self.brokers() {
+            self.schedule_at(MonotonicTime(0), SimEvent::Start { broker });
+        }
+        for client in 0..self.clients.len() {
+            self.start_client(client)?;
+        }
+        for (at, fault) in schedule.0 {
+            self.schedule_at(at, SimEvent::Fault(fault));
+        }
+        if let Some(from) = self.stable_leader_from {
+            self.run_until(from)?;
+            self.checker.forbid_elections();
+        }
+        while self.now < self.fault_phase_end {
+            self.run_until(self.fault_phase_end.min(self.now + DISK_CHECK_INTERVAL_US))?;
+            self.check_disks()?;
+        }
+        self.flow_control_checker.take().map_or(Ok(()), FlowControlChecker::check)?;
+        self.clear_faults()?;
+        self.response_checker.require_responses();
+        self.recorder.topics.require_trims();
+        let committed = self.statuses().map(|status| status.commit).max().unwrap_or_default();
+        while self.now < self.fault_phase_end + healthy_within_us {
+            self.run_recovery_slice()?;
+        }
+        let is_settled = |id| self.losses.is_stable_since(id, self.fault_phase_end) && self.is_member(id);
+        let settled = self.machines.iter().filter(|machine| is_settled(machine.id));
+        let cores: Vec<_> = settled.filter_map(|machine| machine.core.as_ref()).collect();
+        self.checker.check_healthy(&cores, committed)?;
+        if !self.clients.iter().any(SimClient::has_written) {
+            let clients: Vec<_> = self.clients.iter().map(SimClient::describe_state).collect();
+            return Err(InvariantViolation(format!(
+                "nothing was written in the ten election timeouts after the last fault: {clients:?}, members {:?}",
+                self.checker.members()
+            )));
+        }
+        self.run_until_quiescent()?;
+        self.run_final_checks()
+    }
+
+    /// Returns the IDs of all brokers.
+    pub(super) fn brokers(&self) -> std::ops::RangeInclusive<u64> {
+        1..=self.machines.len() as u64
+    }
+
+    /// Schedules an event at a time.
+    pub(super) fn schedule_at(&mut self, at: MonotonicTime, event: SimEvent) {
+        // The tie-breaker for simultaneous events is random but unique: the upper half is random, the lower half is a
+        // counter.
+        self.tie_breaker += 1;
+        let tie = (self.random.next_u64() << 32) | self.tie_breaker;
+        self.events.insert((at.max(self.now), tie), event);
+    }
+
+    /// Schedules an event `micros` microseconds from now.
+    pub(super) fn schedule_after(&mut self, micros: u64, event: SimEvent) {
+        self.schedule_at(self.now + micros, event);
+    }
+
+    /// Removes the events that match `predicate` from the queue.
+    pub(super) fn cancel_events(&mut self, predicate: impl Fn(&SimEvent) -> bool) {
+        self.events.retain(|_, event| !predicate(event));
+    }
+
+    /// Runs all events that are due up to `until`.
+    pub(super) fn run_until(&mut self, until: MonotonicTime) -> Result<(), InvariantViolation> {
+        while let Some((&(at, _), _)) = self.events.first_key_value().filter(|((at, _), _)| *at <= until) {
+            if self.summary.events == self.events_max {
+                return violated(format!(
+                    "the event limit was reached after {} s of virtual time: the run is livelocked",
+                    at.0 / 1_000_000
+                ));
+            }
+            self.now = at;
+            let Some((_, event)) = self.events.pop_first() else { break };
+            self.handle_event(event)?;
+        }
+        self.now = self.now.max(until);
+        Ok(())
+    }
+
+    /// Ends all faults: every link works, every disk works and has free space, and no broker or client is paused.
+    fn clear_faults(&mut self) -> Result<(), InvariantViolation> {
+        self.network.heal();
+        self.network.conditions = NetworkConditions::HEALTHY;
+        for machine in &mut self.machines {
+            machine.clear_faults();
+        }
+        self.cancel_events(|event| {
+            matches!(
+                event,
+                SimEvent::Fault(_)
+                    | SimEvent::RunOperator
+                    | SimEvent::Drain { .. }
+                    | SimEvent::Stop { .. }
+                    | SimEvent::WaitForCpu { .. }
+            )
+        });
+        for broker in self.brokers() {
+            self.start(broker)?;
+            self.resume(broker)?;
+        }
+        for client in 0..self.clients.len() {
+            self.clients[client].end_faults(self.now);
+            self.schedule_at(self.now, SimEvent::Wake { client });
+        }
+        Ok(())
+    }
+
+    fn run_until_quiescent(&mut self) -> Result<(), InvariantViolation> {
+        while !self.is_quiescent() {
+            if self.now >= self.fault_phase_end + QUIESCENCE_TIMEOUT_US {
+                let clients: Vec<String> = self.clients.iter().map(SimClient::describe_state).collect();
+                return Err(InvariantViolation(format!(
+                    "the world is not quiescent {} s after the last fault: {clients:?}, brokers {:?}",
+                    QUIESCENCE_TIMEOUT_US / 1_000_000,
+                    self.statuses().collect::<Vec<_>>()
+                )));
+            }
+            self.run_recovery_slice()?;
+        }
+        Ok(())
+    }
+
+    /// Runs for 50 ms. First restarts stranded clients, because a membership change may still complete after the last
+    /// fault and leave a client that knows only removed brokers.
+    fn run_recovery_slice(&mut self) -> Result<(), InvariantViolation> {
+        self.restart_stranded_clients()?;
+        self.run_until(self.now + 50_000)
+    }
+
+    /// Returns the status of each running member.
+    pub(super) fn statuses(&self) -> impl Iterator<Item = BrokerStatus> {
+        self.cores().map(BrokerCore::status)
+    }
+
+    /// Returns the cores of the running members.
+    fn cores(&self) -> impl Iterator<Item = &BrokerCore> {
+        let members = self.machines.iter().filter(|machine| self.is_member(machine.id));
+        members.filter_map(|machine| machine.core.as_ref())
+    }
+
+    /// Returns whether all clients have completed their workloads, and all brokers have applied every entry that any
+    /// broker knows to be committed.
+    fn is_quiescent(&self) -> bool {
+        let commit = self.statuses().map(|status| status.commit).max().unwrap_or_default();
+        let end = self.statuses().map(|status| status.end).max().unwrap_or_default();
+        let newest = self.cores().map(|core| core.state().kv().revision()).max().unwrap_or_default();
+        let members = self.machines.iter().filter(|machine| self.is_member(machine.id));
+        let all_running = members.into_iter().all(|machine| machine.core.is_some() || machine.halted);
+        all_running
+            && self.losses.all_detected()
+            && !self.is_leader_reclaiming()
+            && self.statuses().all(|status| status.applied == commit)
+            && self.clients.iter().all(|client| client.is_done(end, newest, &self.recorder.topics))
+    }
+
+    /// Returns the running members that write checkpoints. The others never free space.
+    fn checkpointing_members(&self) -> impl Iterator<Item = (&SimMachine, &BrokerCore)> {
+        let machines =
+            self.machines.iter().filter(|it| self.is_member(it.id) && it.checkpoint_interval.is_some());
+        machines.filter_map(|machine| Some((machine, machine.core.as_ref()?)))
+    }
+
+    fn is_leader_reclaiming(&self) -> bool {
+        self.checkpointing_members()
+            .any(|(_, core)| core.is_leader() && core.retention_status().is_reclaiming)
+    }
+
+    /// Checks the disks of the members. The size of a log is bounded only at a *quiet point*: the broker and a leader
+    /// with its state have both finished freeing space.
+    fn check_disks(&mut self) -> Result<(), InvariantViolation> {
+        let mut quiet = Vec::new();
+        for (machine, core) in self.checkpointing_members() {
+            if machine.corruption().is_empty() && !machine.disk().is_down() && self.losses.all_detected() {
+                disk_usage::check_transfer_source(core, machine.disk())?;
+            }
+            if disk_usage::has_finished_reclaiming(core) {
+                quiet.push(core);
+            }
+        }
+        let Some(leader) = quiet.iter().find(|core| core.is_leader()) else { return Ok(()) };
+        for core in quiet.iter().filter(|core| core.applied_index() == leader.applied_index()) {
+            disk_usage::check_disk_bound(core, self.checker.archive())?;
+        }
+        if self.now < self.fault_phase_end {
+            self.coverage.record("disk bound checked between faults");
+        }
+        Ok(())
+    }
+
+    fn run_final_checks(mut self) -> Result<SimulationSummary, InvariantViolation> {
+        self.check_disks()?;
+        self.check_removed()?;
+        self.response_checker.check_responded(|stream| self.connections.broker_of(stream.0).is_some())?;
+        let members = self.machines.iter().filter(|machine| {
+            self.checker.members().is_none_or(|members| members.get(BrokerId(machine.id)).is_some())
+        });
+        let cores: Vec<&BrokerCore> = members.filter_map(|machine| machine.core.as_ref()).collect();
+        self.checker.check_states(&cores)?;
+        let archive = self.checker.archive();
+        if let Some(core) = cores.first() {
+            let initial = sequor_state::state_machine::StateMachine::new(core.state().initial_config());
+            self.session_expiry.check(entries(core, archive), self.now)?;
+            let replayed = self.response_checker.check(initial, TIMELINE, entries(core, archive))?;
+            if replayed.hash() != core.state().hash() {
+                return violated(
+                    "the broker's state differs from a replay of the log: restoring a checkpoint changed it"
+                        .into(),
+                );
+            }
+        }
+        let stats = self.recorder.finish(&cores, archive, &mut self.coverage)?;
+        self.summary.duplicates = cores.iter().map(|core| core.status().counters.duplicates).sum();
+        self.summary.acknowledged = stats.written;
+        self.summary.delivered = stats.read;
+        self.summary.quiescent_us = self.now.0;
+        self.summary.trace = self.trace.finalize();
+        self.summary.coverage = self.coverage;
+        Ok(self.summary)
+    }
+
+    /// Checks that every removed broker that knows a current member has stopped.
+    fn check_removed(&self) -> Result<(), InvariantViolation> {
+        let removed = self.machines.iter().filter(|machine| !self.is_member(machine.id));
+        for machine in removed {
+            let Some(core) = &machine.core else { continue };
+            let mut known = core.state().members().iter().map(|member| member.member.id.0);
+            if known.any(|id| id != machine.id && self.is_member(id)) {
+                return violated(format!("broker {} was removed, but is still running", machine.id));
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_event(&mut self, event: SimEvent) -> Result<(), InvariantViolation> {
+        self.summary.events += 1;
+        self.trace.update(&self.now.0.to_le_bytes());
+        self.trace.update(&self.random.get_word_pos().to_le_bytes());
+        match &event {
+            SimEvent::Datagram { bytes, .. }
+            | SimEvent::ToBroker {
+                message: MessageToBroker::Frame(bytes) | MessageToBroker::Garbage(bytes),
+                ..
+            }
+            | SimEvent::ToClient { message: MessageToClient::Frame(bytes), .. } => self.trace.update(bytes),
+            _ => {}
+        }
+        if let SimEvent::ToClient { connection, .. } = event {
+            match self.end_of(connection) {
+                Some(&ClientEnd::Client { number, .. }) => self.thaw(number)?,
+                #[cfg(feature = "virtual")]
+                Some(ClientEnd::Program(_)) => {}
+                None => return Ok(()),
+            }
+        }
+        match self.defer_if_paused(event) {
+            Some(event) => self.dispatch(event),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn dispatch(&mut self, event: SimEvent) -> Result<(), InvariantViolation> {
+        match event {
+            SimEvent::Tick { broker, boot } => self.tick(broker, boot),
+            SimEvent::LoopIteration { broker, boot } => self.run_iteration(broker, boot),
+            SimEvent::Written { broker, boot } => self.handle_written(broker, boot),
+            SimEvent::Synced { broker, boot } => self.handle_synced(broker, boot),
+            SimEvent::BackgroundTasks { broker, boot } => self.handle_background_tasks(broker, boot),
+            SimEvent::Datagram { from, to, bytes } => self.handle_datagram(from, to, bytes),
+            SimEvent::Transmit { broker } => {
+                self.transmit_burst(broker);
+                Ok(())
+            }
+            SimEvent::Burst { from, to } => {
+                self.handle_burst(from, to);
+                Ok(())
+            }
+            SimEvent::PeerLost { broker, peer } => self.peer_lost(broker, peer),
+            SimEvent::ToBroker { connection, message } => self.arrive_at_broker(connection, message),
+            SimEvent::ToClient { connection, message } => self.arrive_at_client(connection, message),
+            SimEvent::Wake { client } => {
+                self.thaw(client)?;
+                self.wake(client)
+            }
+            SimEvent::Fault(fault) => self.inject(fault),
+            SimEvent::RunOperator => self.run_operator(),
+            SimEvent::Removed { broker, boot } => self.handle_removal_notice(broker, boot),
+            SimEvent::Start { broker } => self.start(broker),
+            SimEvent::SnapshotChunk { broker, source, boot } => {
+                self.receive_snapshot_chunk(broker, source, boot)
+            }
+            SimEvent::Resume { broker, boot } if self.machine(broker).boot == boot => self.resume(broker),
+            SimEvent::Resume { .. } => Ok(()),
+            SimEvent::WaitForCpu { broker, wait_us, until } => {
+                self.starve_cpu(broker, wait_us, until);
+                Ok(())
+            }
+            SimEvent::Drain { broker, boot, down_us } => self.drain(broker, boot, down_us),
+            SimEvent::Stop { broker, boot, down_us } => self.stop(broker, boot, down_us),
+            SimEvent::Rejoin { broker } => self.try_rejoin(broker),
+            SimEvent::RecoverVote { broker } => self.recover_vote(broker),
+            SimEvent::RecoverLogTail { broker } if self.machine(broker).halted => {
+                self.recover_log_tail(broker)
+            }
+            SimEvent::RecoverLogTail { .. } => Ok(()),
+            SimEvent::CheckLossDetected { broker } => self.check_loss_detected(broker),
+        }
+    }
+
+    /// If a client is no longer frozen, delivers the events that were queued for it.
+    fn thaw(&mut self, client: usize) -> Result<(), InvariantViolation> {
+        if self.frozen_until(client).is_some() {
+            return Ok(());
+        }
+        for event in self.deferred_for_clients.remove(&client).unwrap_or_default() {
+            self.dispatch(event)?;
+        }
+        Ok(())
+    }
+
+    /// Queues the event if its target is paused or frozen. Otherwise returns the event.
+    fn defer_if_paused(&mut self, event: SimEvent) -> Option<SimEvent> {
+        let broker = match &event {
+            SimEvent::Tick { broker, .. }
+            | SimEvent::LoopIteration { broker, .. }
+            | SimEvent::Written { broker, .. }
+            | SimEvent::Synced { broker, .. }
+            | SimEvent::BackgroundTasks { broker, .. }
+            | SimEvent::PeerLost { broker, .. }
+            | SimEvent::Removed { broker, .. }
+            | SimEvent::Drain { broker, .. } => *broker,
+            SimEvent::Datagram { to, .. } | SimEvent::Burst { to, .. } => *to,
+            SimEvent::ToBroker { connection, .. } => match self.connections.broker_of(*connection) {
+                Some(broker) => broker,
+                None => return Some(event),
+            },
+            SimEvent::ToClient { connection, .. } => {
+                let number = match self.end_of(*connection)? {
+                    ClientEnd::Client { number, .. } => *number,
+                    #[cfg(feature = "virtual")]
+                    ClientEnd::Program(_) => return Some(event),
+                };
+                let Some(until) = self.frozen_until(number) else { return Some(event) };
+                self.deferred_for_clients.entry(number).or_default().push(event);
+                self.schedule_at(until, SimEvent::Wake { client: number });
+                return None;
+            }
+            _ => return Some(event),
+        };
+        if self.machine(broker).paused {
+            self.deferred.entry(broker).or_default().push(event);
+            return None;
+        }
+        Some(event)
+    }
+}
+
+/// Returns the initial members and the default settings of a cluster with this number of brokers.
+pub(super) fn initial_config(brokers: u64) -> InitialClusterConfig {
+    initial_config_with(brokers, ClusterWideSettings::default())
+}
+
+fn initial_config_with(brokers: u64, settings: ClusterWideSettings) -> InitialClusterConfig {
+    let members = (1..=brokers).map(|id| Member {
+        id: BrokerId(id),
+        address: format!("broker-{id}:7400"),
+        certificate: [u8::try_from(id).expect("there are few brokers"); 32],
+    });
+    InitialClusterConfig::new(members.collect(), settings).expect("the genesis is valid")
+}
