@@ -4,7 +4,7 @@ use sequor_protocol::{
     BrokerId, LeaderChanged, Rejection, Request, RequestId, Response, SegmentResourceKind,
     SubscriptionBatches,
 };
-use sequor_state::{catch_panic, cpu_cost::CostMeter};
+use sequor_state::catch_panic;
 use sequor_wal::{
     CorruptionDetails, PreallocateResult, PreallocateTask, ReadBlockingPolicy, WriteCompletion, WriteTask,
 };
@@ -49,12 +49,12 @@ impl BrokerCore {
     /// Returns the next response to a client. Serves reads only on streams for which `has_capacity` reports capacity,
     /// and only within the CPU budget of the event-loop iteration.
     pub fn poll_reply_with(&mut self, has_capacity: impl Fn(StreamId) -> bool) -> Option<OutgoingResponse> {
-        while self.responses.is_empty() && self.halt.is_none() && !self.budget_exhausted() {
+        while self.responses.is_empty() && self.halt.is_none() && !self.budget.is_exhausted() {
             let read = self.reads.next_request(&has_capacity)?;
             self.report_operation_start(read.1.name());
             self.serve_read(read);
         }
-        self.responses.pop_front()
+        self.responses.pop()
     }
 
     fn serve_read(&mut self, read: (RequestOrigin, ReadRequest, DiskReadRetries)) {
@@ -63,9 +63,8 @@ impl BrokerCore {
             ReadRequest::Plain(Request::BackupChunk(request)) => Some(*request),
             _ => None,
         };
-        let applied =
-            AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
-        let (work_before, meter) = (self.work_units.get(), CostMeter::start());
+        let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget };
+        let measurement = self.budget.start_measurement();
         let result = catch_panic::catch(|| {
             if let Some(principal) = self.clients.restricted_principal(caller.client)
                 && let Err(rejection) =
@@ -75,7 +74,7 @@ impl BrokerCore {
             }
             self.reads.serve((now, self.replica.log_time_ms(now)), applied, read)
         });
-        self.charge_measured(work_before, meter);
+        self.budget.charge_measured(measurement);
         let internal = |panic| Ok(Some(Response::Rejected(self.panics.fail_request(name, panic))));
         match result.unwrap_or_else(internal) {
             Ok(Some(mut response)) => {
@@ -91,15 +90,11 @@ impl BrokerCore {
                     self.add_replication_status(now, members);
                 }
                 if let Response::ListLeases(listing) = &mut response
-                    && let Some((leader, head)) = self.leader_state.as_ref().zip(self.speculative())
+                    && let Some(leader) = &self.leader
                 {
-                    leader.deadlines.correct_listing(
-                        listing,
-                        head.machine.sessions(),
-                        self.replica.log_time_ms(now),
-                    );
+                    leader.proposer().correct_lease_listing(listing, self.replica.log_time_ms(now));
                 }
-                self.reply(caller, response);
+                self.responses.push(caller, response);
             }
             Ok(None) => {}
             Err(halt) => self.halt(halt),
@@ -135,8 +130,7 @@ impl BrokerCore {
             return Some(OutgoingResponse { caller, response: Response::Rejected(rejection) });
         }
         self.report_operation_start("deliveries to readers and watchers");
-        let applied =
-            AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
+        let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget };
         match self.reads.next_delivery(applied, &self.clients, &mut self.panics, bytes_max) {
             Ok(delivery) => delivery.map(|(caller, response)| OutgoingResponse { caller, response }),
             Err(halt) => {
@@ -162,8 +156,7 @@ impl BrokerCore {
         if !self.is_leader() {
             return Err(Rejection::NotLeader { leader: self.leader() });
         }
-        let applied =
-            AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
+        let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget };
         match subscription.read(applied, bytes_max, ReadBlockingPolicy::Block) {
             Ok(ReadResult::Ready(Response::Delivery(delivery))) => Ok(Some(delivery)),
             Ok(ReadResult::Ready(Response::Rejected(rejection))) => Err(rejection),
@@ -248,7 +241,7 @@ impl BrokerCore {
     /// Handles a completed read of a backup chunk, and queues the response.
     pub fn handle_backup_read(&mut self, now: MonotonicTime, returned: BackupReadResult) {
         match self.reads.handle_backup_read(now, returned) {
-            Ok((caller, response)) => self.reply(caller, response),
+            Ok((caller, response)) => self.responses.push(caller, response),
             Err(halt) => self.halt(halt),
         }
     }

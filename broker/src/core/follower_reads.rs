@@ -49,7 +49,7 @@ impl BrokerCore {
                     }
                     reads.push((request.caller, PendingResponse::Read(read)));
                 }
-                _ => self.reply(request.caller, Response::Rejected(Rejection::NotLeader { leader })),
+                _ => self.responses.push(request.caller, Response::Rejected(Rejection::NotLeader { leader })),
             }
         }
         let is_due = self.pending_responses.has_unconfirmed_round()

@@ -33,7 +33,7 @@ impl BrokerCore {
     #[must_use]
     pub fn time_to_internal_entry_us(&self, now: MonotonicTime) -> Option<u64> {
         let (state, log_time_ms) = (self.state.machine(), self.replica.log_time_ms(now));
-        let tracked_ms = self.leader_state.as_ref().and_then(|leader| leader.deadlines.next_entry_ms());
+        let tracked_ms = self.leader.as_ref().and_then(|leader| leader.proposer().next_session_entry_ms());
         let deadlines_ms = tracked_ms
             .into_iter()
             .chain(state.sessions().first_deadline_ms())

@@ -28,10 +28,11 @@
 //! |---|---|
 //! | `Replica` | Raft, the log, the disk and the peers: determines which entries are committed |
 //! | `AppliedState` | the applied state machine, and indexes into the log |
-//! | `LeaderState` | exists only on the leader: the speculative state after all proposed entries |
+//! | `Leader` | exists only on the leader: evaluates requests against its speculative state, and proposes entries |
 //! | `ReadService` | read requests, subscriptions and pending disk reads |
 //!
-//! No component can modify another. [`BrokerCore`] coordinates them.
+//! [`BrokerCore`] coordinates the components, and lends each one what it needs of the others: an `AppliedView` to
+//! `ReadService`, and a `LeaderContext` to `Leader`.
 //!
 //! # Driving the core
 //!
@@ -53,24 +54,27 @@ mod follower_reads;
 mod halt_reason;
 mod idle_detection;
 mod leader;
+mod membership;
 mod panic_counts;
 mod rate_limit;
 mod reads;
 mod replica;
+mod request_handling;
+mod response_queue;
+mod send_responses;
 mod settings;
 mod stats;
 mod status;
 pub mod time;
+mod work_budget;
 
-use std::{cell::Cell, collections::VecDeque, fmt::Debug, sync::Arc};
+use std::{fmt::Debug, sync::Arc};
 
 pub use sequor_protocol::BrokerReadiness;
-use sequor_protocol::{BrokerCounters, BrokerId, LeaderChanged, Offset, Rejection, Response};
+use sequor_protocol::{BrokerCounters, BrokerId, LeaderChanged, Offset, Rejection};
 pub use sequor_state::checkpoint::StateDecodeError;
 use sequor_state::{
     cluster::{authorization::Principal, members::ClusterMembership},
-    cpu_cost::CostMeter,
-    keys::kv::KvView,
     state_machine::StateMachine,
 };
 use sequor_wal::{Index, Log};
@@ -86,13 +90,15 @@ use self::{
         topic_trimmer::TopicTrimmer,
     },
     client_principals::ClientRegistry,
-    leader::{leader_state::LeaderState, pending_responses::PendingResponses, request_queue::RequestQueue},
+    leader::{Leader, pending_responses::PendingResponses, request_queue::RequestQueue},
     panic_counts::CaughtPanics,
     rate_limit::{RateLimiter, check_connections, connection_quota},
     reads::ReadService,
     replica::{RaftOutput, Replica, from_raft},
+    response_queue::ResponseQueue,
     stats::RequestCounters,
     time::MonotonicTime,
+    work_budget::{WORK_PER_ENTRY, WORK_PER_WRITE, WorkBudget},
 };
 pub use self::{
     applied_state::{
@@ -118,31 +124,10 @@ pub use self::{
         },
         to_protocol_resource,
     },
+    response_queue::OutgoingResponse,
     settings::{CoreSettings, RaftTiming, RetentionPolicy},
     stats::{IoDriverStats, SocketStats},
 };
-
-/// After this many entries, the leader replaces its speculative state by a clone of the applied state. The next entry
-/// then copies the parts of the applied state that it changes.
-const SHARING_INTERVAL_ENTRIES: u64 = 256;
-
-/// The CPU budget of one event-loop iteration, in the units of [`sequor_state::cpu_cost`]. Once it is used up, the
-/// iteration ends so that the driver can submit events again. The leader also stops adding requests to the entry that
-/// it is building, which bounds a follower's cost of applying that entry.
-const WORK_PER_ITERATION_MAX: usize = 1 << 16;
-/// CPU cost charged per entry, in work units.
-const WORK_PER_ENTRY: usize = 64;
-/// CPU cost charged per KiB of an entry, and per write to a key, in work units.
-const WORK_PER_WRITE: usize = 16;
-
-/// A response addressed to a client.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OutgoingResponse {
-    /// The request that this responds to.
-    pub caller: RequestOrigin,
-    /// The response.
-    pub response: Response,
-}
 
 /// A callback that the core calls whenever it starts a request or an internal operation, so that the driver can time
 /// it. The core has no clock.
@@ -167,8 +152,8 @@ pub struct BrokerCore {
     settings: CoreSettings,
     replica: Replica,
     state: AppliedState,
-    /// The leader-only state. `None` unless this broker is the leader.
-    leader_state: Option<LeaderState>,
+    /// `None` unless this broker is the leader.
+    leader: Option<Leader>,
     reads: ReadService,
     clients: ClientRegistry,
     rate_limiter: RateLimiter,
@@ -178,14 +163,13 @@ pub struct BrokerCore {
     read_index_request: Option<(LeaderChanged, MonotonicTime)>,
     /// The leader under which the current subscriptions and watches started.
     readers_leadership: Option<LeaderChanged>,
-    responses: VecDeque<OutgoingResponse>,
+    responses: ResponseQueue,
     retention: RetentionScheduler,
     pins: LogPins,
     is_deleting_segments: bool,
     topic_trimmer: TopicTrimmer,
     outgoing_snapshots: OutgoingSnapshots,
-    /// The CPU cost, in work units, incurred in the current event-loop iteration.
-    work_units: Cell<usize>,
+    budget: WorkBudget,
     counters: BrokerCounters,
     request_counters: RequestCounters,
     panics: CaughtPanics,
@@ -222,7 +206,7 @@ impl BrokerCore {
         Self {
             replica: Replica::new(&settings, log, state.machine(), (state.index(), commit), now),
             state,
-            leader_state: None,
+            leader: None,
             reads: ReadService::new(settings.timeline),
             clients: ClientRegistry::default(),
             rate_limiter: RateLimiter::default(),
@@ -230,13 +214,13 @@ impl BrokerCore {
             pending_responses: PendingResponses::default(),
             read_index_request: None,
             readers_leadership: None,
-            responses: VecDeque::new(),
+            responses: ResponseQueue::default(),
             retention: RetentionScheduler::new(settings.retention),
             pins,
             is_deleting_segments: false,
             topic_trimmer: TopicTrimmer::default(),
             outgoing_snapshots: OutgoingSnapshots::new(),
-            work_units: Cell::new(0),
+            budget: WorkBudget::default(),
             counters: BrokerCounters::default(),
             request_counters: RequestCounters::default(),
             panics: CaughtPanics::default(),
@@ -306,12 +290,7 @@ impl BrokerCore {
     /// check for new events and then call [`BrokerCore::run_iteration`] again.
     #[must_use]
     pub fn needs_iteration(&self) -> bool {
-        self.halt.is_none() && (self.replica.has_work() || self.budget_exhausted())
-    }
-
-    /// Returns whether this event-loop iteration has used up its CPU budget. Running longer would delay heartbeats.
-    fn budget_exhausted(&self) -> bool {
-        self.work_units.get() >= WORK_PER_ITERATION_MAX
+        self.halt.is_none() && (self.replica.has_work() || self.budget.is_exhausted())
     }
 
     /// Runs one event-loop iteration, which processes the events that the driver has submitted. The CPU budget limits
@@ -332,7 +311,7 @@ impl BrokerCore {
         if sequor_wal::injected_bugs::is_injected("expiry-by-wall-clock") {
             self.replica.clock_mut().sync_to_leader(wall_ms, now);
         }
-        self.work_units.set(0);
+        self.budget.reset();
         self.update_holds(now);
         self.replica.log_mut().expire_residency(now.0);
         let members = self.state.machine().members();
@@ -342,10 +321,10 @@ impl BrokerCore {
         self.replica.check_disk_space(now, members);
         self.advance(now);
         if self.halt.is_none() {
-            self.admit(now, has_capacity);
+            self.process_queued_requests(now, has_capacity);
             // A leader always sends the entries that it has just proposed, even if it is over budget. A follower can
             // wait for the next iteration.
-            if self.is_leader() || !self.budget_exhausted() {
+            if self.is_leader() || !self.budget.is_exhausted() {
                 self.advance(now);
             }
         }
@@ -443,7 +422,7 @@ impl BrokerCore {
                 return self.halt(halt);
             }
             self.on_persisted(now);
-            if self.budget_exhausted() {
+            if self.budget.is_exhausted() {
                 break;
             }
         }
@@ -479,9 +458,9 @@ impl BrokerCore {
     /// Applies one committed entry, and releases the reads that waited for it.
     fn apply(&mut self, now: MonotonicTime, entry: &sequor_wal::Entry) -> Result<(), HaltReason> {
         let (index, members) = (entry.index, Arc::clone(self.state.machine().members()));
-        let keys = self.take_speculative_kv(index);
+        let keys = self.leader.as_mut().and_then(|leader| leader.take_speculative_kv(index));
         let (is_new, mut writes) = (keys.is_none(), 0);
-        let (work_before, meter) = (self.work_units.get(), CostMeter::start());
+        let measurement = self.budget.start_measurement();
         self.state.apply(entry, keys, |effect, state| {
             writes += if is_new { effect.key_write_count() } else { 0 };
             self.reads.notify_readers(effect, state, index);
@@ -489,15 +468,17 @@ impl BrokerCore {
         // Advance the log time clock with each applied entry, so that it continues from the latest log time if this
         // broker becomes the leader.
         self.replica.clock_mut().observe_entry(self.state.machine().log_time_ms(), now);
-        self.charge_work(WORK_PER_ENTRY + (entry.data.len() / 1024 + writes) * WORK_PER_WRITE);
-        self.charge_measured(work_before, meter);
+        self.budget.charge(WORK_PER_ENTRY + (entry.data.len() / 1024 + writes) * WORK_PER_WRITE);
+        self.budget.charge_measured(measurement);
         #[cfg(sequor_bugs)]
         if sequor_wal::injected_bugs::is_injected("producers-lost-at-restart")
             && index == self.replica.commit_at_startup()
         {
             self.state.clear_producers();
         }
-        self.reconcile_speculative_state();
+        if let Some(leader) = &mut self.leader {
+            leader.reconcile_speculative_state(&self.state);
+        }
         let reads = self.pending_responses.take_applied(index);
         self.dispatch(reads);
         // A broker applies the entry that removes it from the cluster, and only then halts.
@@ -505,18 +486,7 @@ impl BrokerCore {
     }
 
     fn applied(&self) -> AppliedView<'_> {
-        AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units }
-    }
-
-    /// Charges CPU cost, in work units, to the budget of the current event-loop iteration.
-    fn charge_work(&self, units: usize) {
-        self.work_units.set(self.work_units.get() + units);
-    }
-
-    /// Raises this iteration's CPU cost to at least `before` plus the cost that `meter` measured. `before` is the
-    /// iteration's cost when the meter started.
-    fn charge_measured(&self, before: usize, meter: CostMeter) {
-        self.work_units.set(self.work_units.get().max(before + meter.units() as usize));
+        AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget }
     }
 
     /// Makes the next `count` operations with this name panic after they have modified the leader's draft. The name is
@@ -524,31 +494,5 @@ impl BrokerCore {
     #[doc(hidden)]
     pub fn inject_panics(&mut self, operation: &'static str, count: u32) {
         self.injected_panics.set(operation, count);
-    }
-
-    fn trigger_injected_panic(&self, operation: &str) {
-        self.injected_panics.trigger(operation);
-    }
-
-    /// Returns the key-value view after an entry that this leader proposed. Reusing the view from evaluation avoids
-    /// computing and storing it twice.
-    fn take_speculative_kv(&mut self, index: Index) -> Option<KvView> {
-        let head = self.leader_state.as_mut()?.speculative.as_mut()?;
-        head.kv_views.pop_front_if(|(proposed, _)| *proposed == index).map(|(_, keys)| keys)
-    }
-
-    /// Once all proposed entries are applied, the speculative state equals the applied state (invariant 1 of
-    /// `BrokerCore`). Checks that, and now and then makes the two states share their memory again.
-    fn reconcile_speculative_state(&mut self) {
-        let head = self.leader_state.as_mut().and_then(|leader| leader.speculative.as_mut());
-        let Some(head) = head.filter(|head| head.index == self.state.index()) else { return };
-        debug_assert_eq!(
-            head.machine.hash(),
-            self.state.machine().hash(),
-            "speculative and applied state differ"
-        );
-        if head.index - head.cloned_at >= SHARING_INTERVAL_ENTRIES {
-            (head.machine, head.cloned_at) = (self.state.machine().clone(), head.index);
-        }
     }
 }

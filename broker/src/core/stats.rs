@@ -47,5 +47,4 @@ pub struct IoDriverStats {
 pub(super) struct RequestCounters {
     pub(super) writes: u64,
     pub(super) reads: u64,
-    pub(super) fenced: u64,
 }

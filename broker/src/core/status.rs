@@ -49,7 +49,8 @@ impl BrokerCore {
     /// Returns this broker's version, uptime and load.
     pub(super) fn activity(&self, now: MonotonicTime) -> BrokerActivityStats {
         let IoDriverStats { memory, fsync_latency: syncs, commit_latency: commits, .. } = self.host_stats;
-        let RequestCounters { writes, reads, fenced } = self.request_counters;
+        let RequestCounters { writes, reads } = self.request_counters;
+        let fenced = self.responses.fenced_count();
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let uptime_ms = now.since(self.started_at) / 1000;
         BrokerActivityStats { version, uptime_ms, memory, writes, reads, fenced, syncs, commits }
@@ -124,6 +125,7 @@ impl BrokerCore {
                 receives: self.socket_stats.receives,
                 datagrams_received: self.socket_stats.datagrams_received,
                 bytes_received: self.socket_stats.bytes_received,
+                duplicates: self.responses.duplicate_count(),
                 ..self.counters
             },
         }

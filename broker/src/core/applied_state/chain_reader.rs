@@ -157,7 +157,7 @@ impl ChainReader {
             };
             self.retries = DiskReadRetries::default();
             self.density.record(location);
-            applied.work_units.update(|units| units + WORK_PER_LOCATION + part.len() / 1024);
+            applied.budget.charge(WORK_PER_LOCATION + part.len() / 1024);
             let batches = match decode(kind, location, data) {
                 Ok(batches) => batches,
                 // Reading the whole entry verifies its checksum, and so reports the corruption.

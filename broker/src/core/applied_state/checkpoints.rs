@@ -97,8 +97,7 @@ impl BrokerCore {
 
     /// Determines the next step that frees disk space, and rolls the active segment if it is old.
     pub(in crate::core) fn plan_retention(&mut self) {
-        let applied =
-            AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
+        let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget };
         if self.retention.plan(&self.pins, applied) {
             self.roll_segment();
         }

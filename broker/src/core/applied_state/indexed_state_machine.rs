@@ -3,8 +3,6 @@
 //! Only [`AppliedState::apply`] modifies the state, one entry at a time. Code that also needs past entries reads
 //! through [`AppliedView`].
 
-use std::cell::Cell;
-
 use bytes::Bytes;
 use sequor_protocol::{Offset, Revision, StateHash};
 use sequor_state::{
@@ -22,7 +20,7 @@ use super::{
     state_pins::{ReaderPins, StatePins},
     value_reader::LogValueReader,
 };
-use crate::core::{HaltReason, replica::Replica};
+use crate::core::{HaltReason, replica::Replica, work_budget::WorkBudget};
 
 /// Interval, in entries, at which the core saves the state hash, so that brokers with different applied indexes can be
 /// compared.
@@ -268,8 +266,7 @@ type DecodedEffect = Result<EntryEffect, HaltReason>;
 pub(in crate::core) struct AppliedView<'a> {
     pub(in crate::core) state: &'a AppliedState,
     pub(in crate::core) replica: &'a Replica,
-    /// The CPU cost, in work units, incurred in the current event-loop iteration.
-    pub(in crate::core) work_units: &'a Cell<usize>,
+    pub(in crate::core) budget: &'a WorkBudget,
 }
 
 impl<'a> AppliedView<'a> {
@@ -322,7 +319,7 @@ impl<'a> AppliedView<'a> {
 
     /// Returns a reader for the values of keys.
     pub(in crate::core) fn value_reader(self, wait: ReadBlockingPolicy) -> LogValueReader<'a> {
-        LogValueReader::new(self.replica, wait, self.work_units)
+        LogValueReader::new(self.replica, wait, self.budget)
     }
 
     /// Returns the disk read for a search that continues at the entry `index`, up to the next mark of a sparse index.

@@ -14,7 +14,7 @@ use sequor_protocol::{BrokerId, SnapshotProgress};
 use sequor_wal::{Index, LogEnd};
 use serde::{Deserialize, Serialize};
 
-use crate::core::{BrokerCore, TransferId, time::MonotonicTime};
+use crate::core::{BrokerCore, TransferId, replica::Replica, time::MonotonicTime};
 
 /// A transfer counts as interrupted after this many microseconds without a report.
 const REPORT_TIMEOUT_US: u64 = 5_000_000;
@@ -107,18 +107,6 @@ impl BrokerCore {
         }
     }
 
-    /// Returns the progress of a member that is receiving a snapshot.
-    pub(in crate::core) fn snapshot_progress(
-        &self,
-        now: MonotonicTime,
-        member: BrokerId,
-    ) -> Option<SnapshotProgress> {
-        let transfer = self.outgoing_snapshots.get(&member)?;
-        let is_receiving = now.since(transfer.active_at) < REPORT_TIMEOUT_US
-            && self.replica.replication_lag(now, member) != Some(0);
-        transfer.progress.filter(|_| is_receiving)
-    }
-
     /// Returns whether a new checkpoint would supersede the log of a peer, and the one at index `newest` does not.
     pub(crate) fn is_checkpoint_awaited_by_peer(&self, newest: Index) -> bool {
         let supersedes =
@@ -126,4 +114,17 @@ impl BrokerCore {
         let mut ends = self.outgoing_snapshots.values().filter_map(|transfer| transfer.log_end);
         ends.any(|end| !supersedes(end, newest) && supersedes(end, self.state.index()))
     }
+}
+
+/// Returns the progress of a member that is receiving a snapshot.
+pub(in crate::core) fn snapshot_progress(
+    transfers: &OutgoingSnapshots,
+    replica: &Replica,
+    now: MonotonicTime,
+    member: BrokerId,
+) -> Option<SnapshotProgress> {
+    let transfer = transfers.get(&member)?;
+    let is_receiving =
+        now.since(transfer.active_at) < REPORT_TIMEOUT_US && replica.replication_lag(now, member) != Some(0);
+    transfer.progress.filter(|_| is_receiving)
 }

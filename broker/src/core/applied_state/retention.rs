@@ -93,7 +93,7 @@ impl RetentionScheduler {
     }
 
     /// Determines the next step. Returns whether the active segment is to be rolled (`erasure.rs`).
-    pub(super) fn plan(&mut self, pins: &LogPins, applied: AppliedView<'_>) -> bool {
+    pub(in crate::core) fn plan(&mut self, pins: &LogPins, applied: AppliedView<'_>) -> bool {
         let state = applied.machine();
         let inputs = PlanInputs {
             reclaim_index: state.last_reclaim_index(),

@@ -13,10 +13,7 @@ use super::{
     chain_reader::{ChainRead, ChainReader, ChainedBatch},
     indexed_state_machine::AppliedView,
 };
-use crate::core::{
-    WORK_PER_ITERATION_MAX,
-    reads::{DiskReadWaiter, ReadService},
-};
+use crate::core::reads::{DiskReadWaiter, ReadService};
 
 /// Maximum number of topics that one entry trims.
 const TOPICS_PER_ENTRY_MAX: usize = 128;
@@ -44,9 +41,7 @@ impl TopicTrimmer {
         for (name, topic) in
             head.topics().due_for_trim(head.trim_target(), log_time_ms).take(TOPICS_PER_ENTRY_MAX)
         {
-            if self.is_reading_disk
-                || !operations.is_empty() && applied.work_units.get() >= WORK_PER_ITERATION_MAX
-            {
+            if self.is_reading_disk || !operations.is_empty() && applied.budget.is_exhausted() {
                 break;
             }
             match self.next_trim(applied, (head, log_time_ms), name, topic)? {
@@ -83,7 +78,7 @@ impl TopicTrimmer {
         });
         let name = name.to_owned();
         if let Some(last) = expired.last() {
-            applied.work_units.update(|units| units + EXTENTS_PER_TRIM_MAX);
+            applied.budget.charge(EXTENTS_PER_TRIM_MAX);
             return Ok(Ok(Operation::TrimTopic(TrimTopic { name, before: last.end, located_at: None })));
         }
         let oldest = topic.oldest().expect("a topic that is due has records");

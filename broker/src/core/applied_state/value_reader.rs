@@ -5,14 +5,14 @@
 //! and continues, so that a single pass finds all missing values. It then discards the result and schedules disk reads
 //! for those values.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 
 use bytes::Bytes;
 use sequor_protocol::{Offset, Rejection};
 use sequor_state::keys::kv::version_encoding::{ValueLocation, ValueReader};
 use sequor_wal::{Index, PrefetchTask, ReadBlockingPolicy, ReadError};
 
-use crate::core::replica::Replica;
+use crate::core::{replica::Replica, work_budget::WorkBudget};
 
 /// Reads the values of keys from the log without blocking, and collects the disk reads for those that are not in
 /// memory.
@@ -26,8 +26,7 @@ pub(in crate::core) struct LogValueReader<'a> {
     blocking_policy: ReadBlockingPolicy,
     fetches: RefCell<Vec<PrefetchTask>>,
     failure: RefCell<Option<ReadError>>,
-    /// The CPU cost, in work units, incurred in the current event-loop iteration.
-    work_units: &'a Cell<usize>,
+    budget: &'a WorkBudget,
 }
 
 impl<'a> LogValueReader<'a> {
@@ -35,7 +34,7 @@ impl<'a> LogValueReader<'a> {
     pub(in crate::core) fn new(
         replica: &'a Replica,
         wait: ReadBlockingPolicy,
-        work_units: &'a Cell<usize>,
+        budget: &'a WorkBudget,
     ) -> Self {
         let (fetches, failure) = (RefCell::default(), RefCell::default());
         Self {
@@ -45,7 +44,7 @@ impl<'a> LogValueReader<'a> {
             blocking_policy: wait,
             fetches,
             failure,
-            work_units,
+            budget,
         }
     }
 
@@ -102,6 +101,6 @@ impl ValueReader for LogValueReader<'_> {
     }
 
     fn record_work(&self, steps: usize) {
-        self.work_units.set(self.work_units.get() + steps);
+        self.budget.charge(steps);
     }
 }

@@ -1,14 +1,20 @@
 //! The leader's request path: queueing, evaluation, proposal and response.
+//!
+//! [`Leader`] owns the state of one term, and borrows the rest of the core through a [`LeaderContext`]. The core owns
+//! the request queue and the pending responses, because a follower uses them for reads.
 
-pub(super) mod admission;
+mod admission;
 mod commit_window;
+mod context;
+mod evaluation;
 mod fair_queue;
 mod leader_initiated_operations;
-pub(super) mod leader_state;
-pub(super) mod membership;
+mod membership;
 mod next_entry_builder;
 pub(super) mod pending_responses;
+mod proposer;
 pub(super) mod request_queue;
 mod retry_after_panic;
-pub(super) mod send_responses;
 mod tracked_deadlines;
+
+pub(super) use self::{admission::Leader, context::LeaderContext};

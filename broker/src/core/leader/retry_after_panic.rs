@@ -44,7 +44,7 @@ impl InternalOperation {
 
 /// For each operation whose last attempt panicked: the time of the next attempt, and the current delay.
 #[derive(Debug, Default)]
-pub(in crate::core) struct PanicBackoffs(BTreeMap<InternalOperation, (MonotonicTime, u64)>);
+pub(super) struct PanicBackoffs(BTreeMap<InternalOperation, (MonotonicTime, u64)>);
 
 impl PanicBackoffs {
     /// Returns whether the leader may attempt this operation now.

@@ -23,7 +23,7 @@ const EXTENSIONS_PER_ENTRY_MAX: usize = 1024;
 /// 1. `by_deadline` holds exactly the sessions of `by_id`. They are tracked in the speculative state.
 /// 2. Every other tracked session is inherited. Its id is at least `inherited_from`.
 #[derive(Debug)]
-pub(in crate::core) struct TrackedDeadlines {
+pub(super) struct TrackedDeadlines {
     by_id: BTreeMap<ProducerId, u64>,
     by_deadline: BTreeSet<(u64, ProducerId)>,
     /// `None` once no inherited session is left.
@@ -63,7 +63,7 @@ impl TrackedDeadlines {
     }
 
     /// Returns the log time at which a tracked session next needs an entry, to expire it or to extend it.
-    pub(in crate::core) fn next_entry_ms(&self) -> Option<u64> {
+    pub(super) fn next_entry_ms(&self) -> Option<u64> {
         self.inherited_from.map(|_| 0).or_else(|| self.by_deadline.first().map(|(deadline, _)| *deadline))
     }
 
@@ -87,7 +87,7 @@ impl TrackedDeadlines {
     }
 
     /// Corrects the remaining TTLs in a listing of the applied state. `sessions` are those of the speculative state.
-    pub(in crate::core) fn correct_listing(
+    pub(super) fn correct_listing(
         &self,
         listing: &mut ListLeasesResponse,
         sessions: &SessionTable,

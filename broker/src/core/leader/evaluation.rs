@@ -1,0 +1,129 @@
+//! Evaluates one write request against a draft, and adds the result to that draft.
+//!
+//! These functions modify nothing but the draft, so the leader can recover from a panic in them.
+
+use sequor_protocol::{ProducerId, ProtocolFeature, Rejection, Response, Token};
+use sequor_state::{
+    cluster::authorization::Principal,
+    ops::{EntryEffect, EvaluationResult, Operation, is_final},
+};
+use sequor_wal::{PrefetchTask, ReadError};
+
+use super::{
+    LeaderContext, next_entry_builder::EntryDraft, pending_responses::PendingResponse,
+    request_queue::QueuedRequest, retry_after_panic::PanicBackoffs,
+};
+use crate::core::{reads::ReadRequest, work_budget::WORK_PER_WRITE};
+
+/// The result of checking and evaluating a request, before it is added to the entry that the leader is building.
+pub(super) enum AdmissionResult {
+    /// A response that can be sent at once, without first confirming leadership.
+    Immediate(Response),
+    /// The request needs values that are only on disk.
+    NeedsDiskRead(ProducerId, Vec<PrefetchTask>),
+    Unreadable(ReadError),
+    Evaluated(EvaluationResult),
+}
+
+/// Evaluates a request against the draft without modifying it.
+pub(super) fn evaluate(
+    context: &LeaderContext<'_>,
+    draft: &EntryDraft,
+    queued_request: &QueuedRequest,
+    operation: &Operation,
+) -> AdmissionResult {
+    if let Some(principal) = context.clients.restricted_principal(queued_request.caller.client)
+        && let Err(rejection) = draft.machine.check_access(principal, &operation.required_access())
+    {
+        return AdmissionResult::Evaluated(EvaluationResult::Reject(rejection));
+    }
+    if operation.feature_level() > draft.machine.level() {
+        let what = ProtocolFeature::Level(operation.feature_level());
+        return AdmissionResult::Immediate(Response::Rejected(Rejection::Unsupported { what }));
+    }
+
+    let values = context.applied().value_reader(queued_request.retries.blocking_policy());
+    let values = values.with_draft(draft.machine.index(), &draft.values);
+    let is_late = sequor_wal::injected_bugs::is_injected("compared-on-applied")
+        && matches!(operation, Operation::Txn(_));
+    let state = if is_late { context.state.machine() } else { &draft.machine };
+    let evaluation = operation.evaluate(state, &values);
+    match (values.into_fetches(), queued_request.request.producer()) {
+        (Ok(fetches), Some(producer)) if !fetches.is_empty() => {
+            return AdmissionResult::NeedsDiskRead(producer, fetches);
+        }
+        (Ok(_), _) => {}
+        (Err(error), _) => return AdmissionResult::Unreadable(error),
+    }
+
+    // Respond without confirming leadership if no later entry can change the result, and the applied state gives
+    // the same result.
+    let unproven = sequor_wal::injected_bugs::is_injected("unproven-duplicate");
+    let is_final = is_final(operation, &evaluation)
+        && (unproven || context.state.machine().evaluate(operation) == evaluation);
+    match evaluation {
+        EvaluationResult::AlreadyApplied(response) if is_final => AdmissionResult::Immediate(response),
+        EvaluationResult::Reject(rejection) if is_final => {
+            AdmissionResult::Immediate(Response::Rejected(rejection))
+        }
+        evaluation => match context.replica.write_rejection(operation, &evaluation) {
+            Some(rejection) => AdmissionResult::Immediate(Response::Rejected(rejection)),
+            None => AdmissionResult::Evaluated(evaluation),
+        },
+    }
+}
+
+/// Adds an evaluation's effects and audit record to the draft, unless a fence or a quota rejects them.
+pub(super) fn add_to_draft(
+    context: &LeaderContext<'_>,
+    backoffs: &PanicBackoffs,
+    draft: &mut EntryDraft,
+    principal: &Principal,
+    tokens: &[Token],
+    evaluation: EvaluationResult,
+) -> PendingResponse {
+    let state = &draft.machine;
+    let effects = match &evaluation {
+        EvaluationResult::Write(effect) => std::slice::from_ref(effect),
+        EvaluationResult::Commit(effects, _) => effects,
+        _ => &[],
+    };
+    let allowed = match &evaluation {
+        EvaluationResult::Write(EntryEffect::OpenSession(_)) => state.check_lease_quota(principal),
+        EvaluationResult::Write(_) => state.check_fencing_tokens(effects, tokens),
+        EvaluationResult::Commit(..) => state
+            .check_fencing_tokens(effects, tokens)
+            .and_then(|()| state.check_key_quota(principal, effects)),
+        _ => Ok(()),
+    };
+    let allowed = allowed.and_then(|()| {
+        if backoffs.is_empty() {
+            return Ok(());
+        }
+        state.check_not_expired(effects, |lease| backoffs.is_expiry_failing(lease, state))
+    });
+
+    let changes = state.audit_changes(principal, effects);
+    context.budget.charge(effects.iter().map(EntryEffect::key_write_count).sum::<usize>() * WORK_PER_WRITE);
+    let pending = match allowed.map_or_else(EvaluationResult::Reject, |()| evaluation) {
+        EvaluationResult::Write(effect) => PendingResponse::Write(draft.write(effect)),
+        EvaluationResult::Commit(effects, response) => {
+            for mut effect in effects {
+                draft.machine.assign_position(&mut effect);
+                draft.write(effect);
+            }
+            PendingResponse::Write(response)
+        }
+        EvaluationResult::AlreadyApplied(response) => PendingResponse::NoWrite(response),
+        EvaluationResult::Reject(rejection) => PendingResponse::NoWrite(Response::Rejected(rejection)),
+        // The batch resends sequence numbers with different batch boundaries. Its records are compared with the
+        // stored ones later, once this broker has applied them.
+        EvaluationResult::Rebatched(batch) => PendingResponse::Read(ReadRequest::Rebatched(batch)),
+    };
+    if matches!(pending, PendingResponse::Write(_))
+        && let Some(note) = draft.machine.audit_effect(principal, context.replica.agreed_ms(), changes)
+    {
+        draft.write(note);
+    }
+    pending
+}
