@@ -99,3 +99,13 @@ fn sigterm_prints_the_results_so_far() {
     let json: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();
     assert!((1..1000).contains(&json["seeds"].as_u64().unwrap()), "{json}");
 }
+
+#[cfg(sequor_bugs)]
+#[test]
+fn unknown_injected_bug_is_an_error_and_not_a_violation() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sequor-lab"));
+    let output = command.args(["simulate", "--seeds", "1"]).env("SEQUOR_BUG", "NoSuchBug").output().unwrap();
+
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("unknown bug \"NoSuchBug\""), "{output:?}");
+}

@@ -62,7 +62,6 @@ pub mod core;
 pub mod fuzz;
 #[cfg(feature = "driver")]
 mod groups;
-mod injected_bugs;
 #[cfg(feature = "driver")]
 mod keys;
 #[cfg(feature = "driver")]

@@ -365,7 +365,7 @@ fn check_reports_why_peers_reject_a_broker() {
 #[test]
 fn panics_in_a_request_and_in_a_lease_expiry_stop_no_broker_and_make_check_critical() {
     let mut cluster = Cluster::create("127.0.0.1");
-    cluster.inject_bug("operation-panics");
+    cluster.inject_bug("OperationPanics");
     let mut cluster = launch_monitored(cluster);
     let (exit, _, text) = cluster.run_with_input(&["kv", "put", "panic/put", "v"], b"");
     assert!(exit == 1 && text.contains("internal error"), "{exit}: {text}");
@@ -388,7 +388,7 @@ fn panics_in_a_request_and_in_a_lease_expiry_stop_no_broker_and_make_check_criti
 
     // A restart resets the panic count, as the advice of `check` says. Without the injected bug, the lease then
     // expires.
-    cluster.inject_bug("none");
+    cluster.inject_bug("");
     cluster.restart_all([0, 1, 2]);
     wait_for("the lease to end", || (code(&cluster.run(&["kv", "get", "panic/delete"])) == 3).then_some(()));
     assert!(!printed(&cluster.run(&["check"])).contains("panic"));

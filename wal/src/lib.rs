@@ -19,7 +19,7 @@
 //! | `integrity/` | inspection, scrubs and repair |
 //! | `disk/` | the storage abstraction: a real directory, or an in-memory disk |
 //! | `settings.rs`, `error.rs` | the settings and the errors |
-//! | `fuzz/`, `injected_bugs.rs` | fuzz targets and injected bugs |
+//! | `fuzz/` | fuzz targets |
 //!
 //! The write path of an entry:
 //!
@@ -60,8 +60,6 @@ mod error;
 mod format;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
-pub mod injected_bugs;
-#[doc(hidden)]
 mod integrity;
 mod log;
 mod recovery;

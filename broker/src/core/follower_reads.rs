@@ -14,6 +14,7 @@
 //! follower then delivers what it applies, until the leader changes or it falls behind
 //! (`replica/follower_subscriptions.rs`).
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{ReadConsistency, Rejection, RequestMetadata, Response};
 
 use super::{
@@ -58,10 +59,8 @@ impl BrokerCore {
             let expected_us = READ_INDEX_ROUND_TRIPS * self.replica.round_trip_us(leadership.leader);
             self.read_index_request = Some((leadership, now + expected_us + READ_INDEX_RETRY_US));
             let round = self.pending_responses.wait_for_read_index(0, reads);
-            match sequor_wal::injected_bugs::is_injected("follower-does-not-ask") {
-                true => self.pending_responses.confirm_round(round, 0),
-                false => self.replica.request_read_index(round),
-            }
+            inject_bug!(FollowerSkipsReadIndex, return self.pending_responses.confirm_round(round, 0));
+            self.replica.request_read_index(round);
         }
     }
 

@@ -70,6 +70,7 @@ mod work_budget;
 
 use std::{fmt::Debug, sync::Arc};
 
+use sequor_injected_bugs::inject_bug;
 pub use sequor_protocol::BrokerReadiness;
 use sequor_protocol::{BrokerCounters, BrokerId, LeaderChanged, Offset, Rejection};
 pub use sequor_state::checkpoint::StateDecodeError;
@@ -308,9 +309,7 @@ impl BrokerCore {
         wall_ms: u64,
         has_capacity: &dyn Fn(StreamId) -> bool,
     ) {
-        if sequor_wal::injected_bugs::is_injected("expiry-by-wall-clock") {
-            self.replica.clock_mut().sync_to_leader(wall_ms, now);
-        }
+        inject_bug!(ExpiryByWallClock, self.replica.clock_mut().sync_to_leader(wall_ms, now));
         self.budget.reset();
         self.update_holds(now);
         self.replica.log_mut().expire_residency(now.0);
@@ -470,12 +469,7 @@ impl BrokerCore {
         self.replica.clock_mut().observe_entry(self.state.machine().log_time_ms(), now);
         self.budget.charge(WORK_PER_ENTRY + (entry.data.len() / 1024 + writes) * WORK_PER_WRITE);
         self.budget.charge_measured(measurement);
-        #[cfg(sequor_bugs)]
-        if sequor_wal::injected_bugs::is_injected("producers-lost-at-restart")
-            && index == self.replica.commit_at_startup()
-        {
-            self.state.clear_producers();
-        }
+        inject_bug!(ProducersLostAtRestart if index == self.replica.commit_at_startup(), self.state.clear_producers());
         if let Some(leader) = &mut self.leader {
             leader.reconcile_speculative_state(&self.state);
         }

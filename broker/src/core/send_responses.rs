@@ -1,7 +1,7 @@
 //! Sends responses to clients as soon as it is safe to do so.
 //!
-//! `leader/pending_responses.rs` tracks which event each response waits for. This module detects those events and sends the
-//! responses.
+//! `leader/pending_responses.rs` tracks which event each response waits for. This module detects those events and sends
+//! the responses.
 
 use super::{BrokerCore, RequestOrigin, leader::pending_responses::PendingResponse};
 

@@ -2,6 +2,8 @@
 
 use std::ops::{Add, Sub};
 
+use sequor_injected_bugs::inject_bug;
+
 /// An instant on the driver's monotonic clock, in microseconds since an origin that the driver chose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MonotonicTime(pub u64);
@@ -82,20 +84,16 @@ impl LogClock {
 
     /// Records that this broker has gained or lost leadership.
     pub fn set_leader(&mut self, is_leader: bool, now: MonotonicTime) {
-        let hour_ms = if sequor_wal::injected_bugs::is_injected("expiry-at-election") && is_leader {
-            3_600_000
-        } else {
-            0
-        };
-        (self.base_ms, self.base_at, self.is_leader) = (self.read(now) + hour_ms, now, is_leader);
+        self.base_ms = self.read(now);
+        inject_bug!(ExpiryAtElection if is_leader, self.base_ms += 3_600_000);
+        self.base_at = now;
+        self.is_leader = is_leader;
         self.is_synced |= is_leader;
     }
 
     /// Sets the clock to the leader's log time, but never below the latest log time in the log.
     pub fn sync_to_leader(&mut self, ms: u64, now: MonotonicTime) {
-        if sequor_wal::injected_bugs::is_injected("clock-never-falls") && ms < self.read(now) {
-            return;
-        }
+        inject_bug!(ClockNeverFalls if ms < self.read(now), return);
         (self.base_ms, self.base_at, self.is_synced) = (ms.max(self.floor_ms), now, true);
     }
 

@@ -12,12 +12,13 @@
 
 use std::{borrow::Cow, ops::Range, sync::Arc};
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     AppendResponse, CAPTURE_PROGRESS_PREFIX, CdcProgress, GroupLag, KeyRange, LimitedResourceKind, Offset,
     OffsetSpan, OpenSessionRequest, ProducerId, Rejection, ResolveResponse, ResourceUsage, Response,
     Revision, Sequence, SessionPurpose, Token, TopicError, batch::Batch, limits::FENCES_MAX,
 };
-use sequor_wal::{Index, injected_bugs::is_injected};
+use sequor_wal::Index;
 use thiserror::Error;
 
 pub use super::ops::{EntryEffect, EvaluationResult, Operation};
@@ -211,7 +212,8 @@ impl StateMachine {
 
     /// Moves the first offset towards the trim target, as far as the topics with the log's retention are trimmed.
     pub(crate) fn advance_first(&mut self) {
-        let oldest = self.topics.oldest_log_offset().filter(|_| !is_injected("trim-ignores-topics"));
+        let oldest = self.topics.oldest_log_offset();
+        inject_bug!(TrimIgnoresTopics, let oldest = None);
         let first = oldest.map_or(self.trim_target, |oldest| oldest.min(self.trim_target));
         if first > self.first {
             (self.first, self.last_reclaim_index) = (first, self.index);

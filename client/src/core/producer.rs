@@ -40,6 +40,8 @@
 
 use std::{collections::VecDeque, ops::Range, time::Duration};
 
+use sequor_injected_bugs::inject_bug;
+
 use super::{
     BatchOutcome, ClientCoreEvent, EnqueueError, LocalProducerId, MonotonicInstant, NotAppliedError,
     ProducerOptions, SequenceMode, Transaction,
@@ -330,8 +332,8 @@ impl Producer {
         let batch = &self.window[at];
         let is_own =
             appended.epoch == self.epoch && appended.rest.iter().all(|span| span.epoch == self.epoch);
-        let is_plausible =
-            is_own || batch.first < self.next_at_open || crate::injected_bugs::is_injected("equal-is-mine");
+        let is_plausible = is_own || batch.first < self.next_at_open;
+        inject_bug!(OtherWritersAppendAcknowledged, let is_plausible = true);
         appended.count == batch.count && is_plausible && matches!(batch.payload, WritePayload::Batch(_))
     }
 

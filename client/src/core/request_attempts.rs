@@ -14,6 +14,8 @@
 
 use std::time::Duration;
 
+use sequor_injected_bugs::inject_bug;
+
 use super::{MonotonicInstant, routing::Route};
 use crate::protocol::{BrokerId, Rejection, RequestId, RetryClass};
 
@@ -91,7 +93,8 @@ impl RequestAttempts {
 
     /// Returns whether any attempt may have been applied, or may still be.
     pub(super) fn is_in_doubt(&self) -> bool {
-        self.is_waiting() || (self.lost && !crate::injected_bugs::is_injected("refusal-while-open"))
+        inject_bug!(RejectionWhileInDoubt, return self.is_waiting());
+        self.is_waiting() || self.lost
     }
 
     /// Returns whether a response may still arrive.

@@ -58,20 +58,3 @@ fn sigterm_deadline(until: TimeSinceBoot, ttl: Duration) -> TimeSinceBoot {
 fn sigkill_deadline(until: TimeSinceBoot, ttl: Duration) -> TimeSinceBoot {
     until.saturating_sub(ttl / 20)
 }
-
-#[cfg(test)]
-thread_local! {
-    static INJECTED_BUG: core::cell::Cell<&'static str> = const { core::cell::Cell::new("") };
-}
-
-/// Returns whether the named bug is injected, for the simulator to find.
-#[cfg(test)]
-fn is_injected(bug: &str) -> bool {
-    INJECTED_BUG.get() == bug
-}
-
-/// Always returns false: bugs are injected only in tests.
-#[cfg(not(test))]
-const fn is_injected(_fault: &str) -> bool {
-    false
-}

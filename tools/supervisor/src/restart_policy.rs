@@ -12,7 +12,7 @@
 
 use core::time::Duration;
 
-use crate::is_injected;
+use sequor_injected_bugs::inject_bug;
 
 /// The initial backoff before a restart. It doubles with each failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
@@ -99,8 +99,8 @@ impl RestartBackoffState {
             CommandFailureCause::Record { failures, consecutive_dead_letters: dead_letter_count }
                 if failures >= policy.max_attempts =>
             {
-                let is_outage =
-                    dead_letter_count >= policy.max_consecutive && !is_injected("outage-is-set-aside");
+                let is_outage = dead_letter_count >= policy.max_consecutive;
+                inject_bug!(OutageDeadLettered, let is_outage = false);
                 if is_outage { RestartDecision::Outage } else { RestartDecision::DeadLetter }
             }
             _ => RestartDecision::Retry,

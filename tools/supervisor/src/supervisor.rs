@@ -13,9 +13,10 @@
 use alloc::collections::{BTreeMap, VecDeque};
 use core::time::Duration;
 
+use sequor_injected_bugs::inject_bug;
+
 use crate::{
-    SupervisorMessage, TerminationCause, TimeSinceBoot, UnixSignal, WatchdogExitMessage, is_injected,
-    sigkill_deadline,
+    SupervisorMessage, TerminationCause, TimeSinceBoot, UnixSignal, WatchdogExitMessage, sigkill_deadline,
 };
 
 /// A signal that repeats within this window is a duplicate: it was sent to both the process and its group.
@@ -211,9 +212,8 @@ impl Supervisor {
             return None;
         }
         if self.slots.len() >= self.config.max_slots {
-            if self.last_full_warning.is_none_or(|at| now >= at + FULL_WARNING_INTERVAL)
-                && !is_injected("full-in-silence")
-            {
+            if self.last_full_warning.is_none_or(|at| now >= at + FULL_WARNING_INTERVAL) {
+                inject_bug!(NoWarningWhenFull, return None);
                 self.last_full_warning = Some(now);
                 self.actions
                     .push_back(SupervisorAction::Warn(SupervisorWarning::Full(self.config.max_slots)));
@@ -260,7 +260,10 @@ impl Supervisor {
         match event {
             SupervisorEvent::Renewed(until) => self.renew(until),
             SupervisorEvent::Lost => self.on_lease_lost(now),
-            SupervisorEvent::Rejected => self.is_rejected = !is_injected("refused-keeps-its-lease"),
+            SupervisorEvent::Rejected => {
+                self.is_rejected = true;
+                inject_bug!(RejectedHolderKeepsLease, self.is_rejected = false);
+            }
             SupervisorEvent::Signal(signal, is_delivered) => self.handle_signal(now, signal, is_delivered),
             SupervisorEvent::Cancel(slot) => self.terminate(slot, CommandOutcome::Cancelled),
             SupervisorEvent::Kill(slot) => self.kill(now, slot, CommandOutcome::Cancelled),
@@ -418,7 +421,8 @@ impl Supervisor {
     /// Returns when the supervisor exits, given its current state.
     fn exit_at(&self) -> Option<TimeSinceBoot> {
         let is_running = self.slots.values().any(|state| state.command.is_some());
-        if self.has_exited || is_running && !is_injected("gives-back-too-soon") {
+        inject_bug!(LeaseReleasedEarly, let is_running = false);
+        if self.has_exited || is_running {
             return None;
         }
         let idle_since = self.slots.values().map(|state| state.idle_since).max();

@@ -14,9 +14,11 @@
 use alloc::collections::VecDeque;
 use core::time::Duration;
 
+use sequor_injected_bugs::inject_bug;
+
 use crate::{
     KILL_TIMEOUT, SupervisorMessage, TerminationCause, TimeSinceBoot, UnixSignal, WatchdogExitMessage,
-    is_injected, sigkill_deadline, sigterm_deadline,
+    sigkill_deadline, sigterm_deadline,
 };
 
 /// How long to wait for processes to exit after SIGKILL. Processes of another user cannot be killed at all.
@@ -144,7 +146,8 @@ impl Watchdog {
             WatchdogEvent::CommandExited(code) => {
                 (self.stage, self.warn_at) = (WatchdogStage::Exited(code), Some(now + FIRST_WARNING_DELAY));
                 let is_over = self.leaves_running && self.termination.is_none();
-                if is_over || self.termination.is_some() && is_injected("descendants-stay") {
+                inject_bug!(DescendantsStay if self.termination.is_some(), let is_over = true);
+                if is_over {
                     self.report(now);
                 } else if self.is_termination_requested || SIGNAL_EXIT_CODES.contains(&code) {
                     self.actions.push_back(WatchdogAction::TerminateAll);
@@ -203,8 +206,8 @@ impl Watchdog {
 
     /// Returns the SIGTERM and SIGKILL deadlines that follow from the lease.
     fn lease_deadlines(&self) -> (TimeSinceBoot, TimeSinceBoot) {
-        let is_trusting = !self.valid_until.is_zero() && is_injected("watchdog-trusts-its-holder");
-        let until = if is_trusting { TimeSinceBoot::MAX } else { self.valid_until };
+        let until = self.valid_until;
+        inject_bug!(WatchdogTrustsItsHolder if !until.is_zero(), let until = TimeSinceBoot::MAX);
         (sigterm_deadline(until, self.ttl), sigkill_deadline(until, self.ttl))
     }
 
@@ -218,8 +221,8 @@ impl Watchdog {
         if self.termination.is_some() {
             return;
         }
-        self.termination =
-            Some((cause, if is_injected("sigterm-is-enough") { TimeSinceBoot::MAX } else { kill_at }));
+        self.termination = Some((cause, kill_at));
+        inject_bug!(NoSigkill, self.termination = Some((cause, TimeSinceBoot::MAX)));
         // Send SIGTERM and SIGCONT only before the lease's SIGKILL deadline. After it, a stopped process must not
         // resume even briefly.
         if self.stage != WatchdogStage::Waiting && now < self.lease_deadlines().1 {
@@ -267,7 +270,8 @@ impl Watchdog {
     fn report(&mut self, now: TimeSinceBoot) {
         // The exit code counts only if the lease is still valid. It may have expired unnoticed while the machine was
         // suspended.
-        let is_in_time = now < self.valid_until || is_injected("late-success");
+        let is_in_time = now < self.valid_until;
+        inject_bug!(LateSuccess, let is_in_time = true);
         self.actions.push_back(WatchdogAction::Report(match (self.termination, self.stage) {
             (Some((cause, _)), _) => WatchdogExitMessage::Terminated(cause),
             (None, WatchdogStage::Exited(code)) if is_in_time => WatchdogExitMessage::Exited(code),

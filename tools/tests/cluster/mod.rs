@@ -150,7 +150,7 @@ impl Cluster {
         Self { brokers, count: 3, dir }
     }
 
-    /// Activates an injected bug in the brokers that start from now on.
+    /// Activates an injected bug in the brokers that start from now on, or none if `name` is empty.
     #[cfg(sequor_bugs)]
     pub(crate) fn inject_bug(&mut self, name: &str) {
         self.brokers.set_variable("SEQUOR_BUG".into(), name.into());

@@ -29,6 +29,7 @@
 use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use sequor_injected_bugs::inject_bug;
 
 use crate::{
     Entry, EntryId, Index, Term,
@@ -261,7 +262,8 @@ pub(crate) fn read(from: &[u8], salt: &ChecksumSalt) -> Result<Block, FormatMism
     crc.update(&head[..CRC_OFFSET]);
     crc.update(body);
     let (stored, computed) = (u32_at(head, CRC_OFFSET), crc.finalize());
-    if stored != computed && !crate::injected_bugs::is_injected("torn-block-accepted") {
+    inject_bug!(TornBlockAccepted, let computed = stored);
+    if stored != computed {
         let expected = format!("a block with first index {} and checksum {stored:#010x}", header.first_index);
         return Err(FormatMismatch::new(expected, format!("checksum {computed:#010x}")));
     }
@@ -288,7 +290,8 @@ fn read_entries(header: BlockHeader, mut body: &[u8]) -> Result<Block, FormatMis
             return Err(FormatMismatch::new(expected, format!("entry {} of term {}", head.index, head.term)));
         }
         let computed = entry::chain_of(block.last.chain, &head, &whole[ENTRY_HEADER_BYTES..]);
-        if head.chain != computed && !crate::injected_bugs::is_injected("torn-block-accepted") {
+        inject_bug!(TornBlockAccepted, let computed = head.chain);
+        if head.chain != computed {
             let expected = format!("entry {} with chain {:#010x}", head.index, head.chain);
             return Err(FormatMismatch::new(expected, format!("{computed:#010x}")));
         }

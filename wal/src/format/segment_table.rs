@@ -25,6 +25,7 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
+use sequor_injected_bugs::inject_bug;
 
 use crate::{
     Checkpoint, CorruptionDetails, Disk, EntryId, FileSection, Index,
@@ -114,9 +115,8 @@ impl SegmentTable {
         let mut rows: Vec<SegmentRow> = Vec::new();
         let mut sealed = 0;
         let mut next = extents.iter().skip(1);
-        let may_change =
-            |last: Index| last > committed && !crate::injected_bugs::is_injected("table-holds-uncommitted");
-        for extent in extents.iter().take_while(|extent| !may_change(extent.last.index)) {
+        inject_bug!(TableHoldsUncommitted, let committed = Index::MAX);
+        for extent in extents.iter().take_while(|extent| extent.last.index <= committed) {
             rows.push(SegmentRow::of(extent));
             // The table may end here only if the next visible segment has the next id. A gap in the ids means that a
             // truncation hides a whole segment, and replay could not resume at that segment, because it continues from

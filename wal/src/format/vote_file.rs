@@ -46,6 +46,7 @@
 use std::{io, sync::Arc};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use sequor_injected_bugs::inject_bug;
 
 use crate::{
     CorruptionDetails, Disk, EntryId, FixedSizeFile, SyncError, Term,
@@ -402,15 +403,10 @@ fn recover_vote(content: &[u8], incarnation: &[u8; 16]) -> Result<(u64, VoteReco
     }
     let mut newest: Option<(u64, VoteRecord)> = None;
     for parity in [0, 1] {
-        let [a, b] = pages_of(parity).map(|page| decode(content, page, parity, incarnation));
-        let copies = if crate::injected_bugs::is_injected("two-votes") { [a, None] } else { [a, b] };
+        let copies = pages_of(parity).map(|page| decode(content, page, parity, incarnation));
+        inject_bug!(TwoVotes, let copies = [copies[0], None]);
         let best = copies.into_iter().flatten().max_by_key(|(generation, _)| *generation);
-        if crate::injected_bugs::is_injected("two-votes")
-            && best.is_none()
-            && (parity == 0 || newest.is_some())
-        {
-            continue;
-        }
+        inject_bug!(TwoVotes if best.is_none() && (parity == 0 || newest.is_some()), continue);
         let Some(best) = best else {
             let at = pages_of(parity)[0] * PAGE_BYTES;
             let expected =

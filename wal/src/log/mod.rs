@@ -35,6 +35,7 @@ use entry_lookup::{BlockLocation, SegmentExtents};
 use fsync_progress::DurabilityTracker;
 use page_cache::PageCacheTracker;
 use preallocate::SpareSegmentPool;
+use sequor_injected_bugs::inject_bug;
 use term_index::TermMap;
 use unsynced_tail::UnsyncedEntries;
 
@@ -416,7 +417,8 @@ impl Log {
         self.terms.truncate(index);
         if self.written > last {
             self.written = last;
-            self.truncation_pending = !crate::injected_bugs::is_injected("cut-keeps-suffix");
+            self.truncation_pending = true;
+            inject_bug!(TruncationKeepsSuffix, self.truncation_pending = false);
         }
         if let Some(block) = self.in_flight.as_mut().and_then(|outstanding| outstanding.block.as_mut())
             && block.location.last.index > last

@@ -1,5 +1,7 @@
 //! Finds the end of a log that cannot be opened, and thus a bound on the entries that its broker has acknowledged.
 
+use sequor_injected_bugs::inject_bug;
+
 use crate::{
     Disk, EntryId, Index, OpenError, RepairError, Term,
     error::io_error,
@@ -7,7 +9,6 @@ use crate::{
         checkpoint,
         segment::{self, ScanItem, SegmentHeader},
     },
-    injected_bugs::is_injected,
     integrity::{
         repair::{infer_header, read_salvageable},
         segment_ranges::SegmentRanges,
@@ -85,7 +86,8 @@ impl LogEnd {
     /// can ever be committed. The other entries of this log conflict with it, or would follow an entry of a later term.
     #[must_use]
     pub fn is_superseded_by(self, index: Index, term: Term) -> bool {
-        index >= self.index || term > self.term || is_injected("snapshot-drops-acknowledged")
+        inject_bug!(SnapshotDropsAcknowledged, return true);
+        index >= self.index || term > self.term
     }
 
     /// Returns whether the Log Matching property proves that this log includes the entry `committed`.

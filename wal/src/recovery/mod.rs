@@ -29,6 +29,7 @@ use std::{collections::VecDeque, sync::Arc};
 use detect_lost_segments::check_end;
 use replay::RecoveryPlan;
 use segment_scan::{SegmentOwner, SegmentScanner, segments_of};
+use sequor_injected_bugs::inject_bug;
 
 use crate::{
     BrokerIdentity, CorruptionDetails, Disk, EntryId, Index, Log, LogSettings, RecoveredVote, SegmentTable,
@@ -156,9 +157,7 @@ pub(crate) fn recover(
     let (vote, state) = match vote {
         Ok((mut file, vote)) => {
             let record = VoteRecord { vote, newest };
-            if !crate::injected_bugs::is_injected("trust-unsynced") {
-                rewrite(&mut file, record)?;
-            }
+            rewrite(&mut file, record)?;
             (Some((file, record)), RecoveredVote::Known(vote))
         }
         Err(corruption) => (None, RecoveredVote::Corrupt(corruption)),
@@ -170,7 +169,8 @@ pub(crate) fn recover(
     let spares = scanner.spares(next_segment);
     let used = scanner.replay.active.as_ref().map(|active| &active.handle);
     let unsynced = used.into_iter().chain(spares.iter().map(|spare| &spare.handle));
-    for handle in unsynced.filter(|_| !crate::injected_bugs::is_injected("trust-unsynced")) {
+    for handle in unsynced {
+        inject_bug!(TrustUnsynced, continue);
         handle.sync().map_err(|source| SyncError::new("sync", handle.name(), source))?;
     }
 
@@ -263,6 +263,7 @@ fn load_or_create_vote(
 
 /// Writes and syncs the vote as the next two generations, so that all four copies are valid and durable.
 fn rewrite(file: &mut VoteFile, record: VoteRecord) -> Result<(), SyncError> {
+    inject_bug!(TrustUnsynced, return Ok(()));
     for _ in 0..2 {
         let update = file.update(record);
         update.write().map_err(|source| SyncError::new("write", vote_file::NAME, source))?;

@@ -29,6 +29,8 @@
 
 use std::sync::Arc;
 
+use sequor_injected_bugs::inject_bug;
+
 use crate::{
     CorruptionDetails, EntryId, FixedSizeFile, Index, OpenError, ReadError,
     format::{
@@ -214,13 +216,12 @@ impl LogReplay {
     /// Classifies the faults that no truncation has hidden. Returns the first corruption, or otherwise the cleanup for
     /// a torn write.
     pub(crate) fn recovery_plan(&self) -> Result<RecoveryPlan, CorruptionDetails> {
-        match self.faults.pending.first() {
-            Some(PendingFault { fault, .. })
-                if fault.is_proven_corrupt && !crate::injected_bugs::is_injected("proven-block-cut") =>
-            {
-                Err(fault.corruption.clone())
-            }
-            first => Ok(RecoveryPlan {
+        let first = self.faults.pending.first();
+        let corrupt = first.filter(|pending| pending.fault.is_proven_corrupt);
+        inject_bug!(CorruptBlockTruncated, let corrupt = None);
+        match corrupt {
+            Some(pending) => Err(pending.fault.corruption.clone()),
+            None => Ok(RecoveryPlan {
                 truncation_pending: first.is_some(),
                 segments_to_remove: self.dirty.clone(),
             }),

@@ -19,6 +19,8 @@
 
 use std::{io, sync::Arc};
 
+use sequor_injected_bugs::inject_bug;
+
 use crate::{
     Disk, FileSection, IoPriority, LogEnd, SyncError,
     disk::virtual_subdirectory::VirtualSubdirectory,
@@ -59,9 +61,7 @@ pub fn discard_log(disk: &dyn Disk, end: LogEnd) -> Result<(), SyncError> {
     for name in list(disk)?.iter().rev().filter(|name| parse_file_name(name).is_some()) {
         remove(disk, name)?;
     }
-    if crate::injected_bugs::is_injected("discarded-log-forgotten") {
-        remove_log(disk)?;
-    }
+    inject_bug!(DiscardedLogForgotten, remove_log(disk)?);
     Ok(())
 }
 

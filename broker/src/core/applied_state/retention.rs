@@ -8,13 +8,14 @@
 //! - no-op entries in an idle log, because each checkpoint needs a new entry. The leader does not know which followers
 //!   wait for one, so it writes them with exponential backoff.
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{KeyRange, Offset, RetainRequest, Revision, SegmentResourceKind, TrimRequest};
 use sequor_state::{
     keys::kv::{KeyWrite, KvView},
     ops::{Commit, Operation, RelocateValues},
     state_machine::StateMachine,
 };
-use sequor_wal::{Index, injected_bugs::is_injected};
+use sequor_wal::Index;
 
 use super::{
     erasure::roll_time_ms,
@@ -122,8 +123,9 @@ impl RetentionScheduler {
         if is_new_term || inputs.is_full && !before.is_full {
             self.abort_relocation();
         }
-        if inputs.leader_term.is_some() && self.relocation.is_none() && !is_injected("no-relocation") {
+        if inputs.leader_term.is_some() && self.relocation.is_none() {
             self.relocation = self.next_relocation_end(pins, applied).map(Relocation::new);
+            inject_bug!(NoRelocation, self.relocation = None);
             self.throttled_until_bytes =
                 applied.log().counters().block_bytes + applied.log().settings().segment_bytes;
         }

@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{LogPinHolder, Revision};
 use sequor_state::state_machine::StateMachine;
-use sequor_wal::{Index, injected_bugs::is_injected};
+use sequor_wal::Index;
 
 use super::sparse_index::LogIndexes;
 
@@ -140,9 +141,11 @@ fn value_sizes(state: &StateMachine) -> impl Iterator<Item = (Index, u64)> {
 
 /// Iterates over the first entry and the relocated size of each extent with readable records.
 fn extent_sizes(state: &StateMachine) -> impl Iterator<Item = (Index, u64)> {
-    let topics = state.topics().iter_from("").filter(|_| !is_injected("topics-not-retained"));
+    let topics = state.topics().iter_from("");
     topics.flat_map(|(name, topic)| {
         let overhead = name.len() as u64 + RELOCATION_OVERHEAD_BYTES;
-        topic.extents_from(topic.first()).map(move |extent| (extent.first_index, extent.bytes() + overhead))
+        let first = topic.first();
+        inject_bug!(TopicsNotRetained, let first = topic.end());
+        topic.extents_from(first).map(move |extent| (extent.first_index, extent.bytes() + overhead))
     })
 }

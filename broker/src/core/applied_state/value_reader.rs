@@ -8,6 +8,7 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{Offset, Rejection};
 use sequor_state::keys::kv::version_encoding::{ValueLocation, ValueReader};
 use sequor_wal::{Index, PrefetchTask, ReadBlockingPolicy, ReadError};
@@ -63,7 +64,8 @@ impl<'a> LogValueReader<'a> {
     }
 
     fn read(&self, ValueLocation { index, at, bytes, crc }: ValueLocation) -> Result<Bytes, ReadError> {
-        let at = at as usize - usize::from(sequor_wal::injected_bugs::is_injected("value-misplaced"));
+        let at = at as usize;
+        inject_bug!(ValueMisplaced, let at = at - 1);
         let (begin, end) = (at, at + bytes as usize);
         if index == self.draft_index {
             let (from, draft_values) =

@@ -11,6 +11,7 @@
 
 use std::collections::VecDeque;
 
+use sequor_injected_bugs::inject_bug;
 use sequor_wal::Index;
 
 use crate::core::time::MonotonicTime;
@@ -58,9 +59,7 @@ pub(super) struct CommitWindow {
 impl CommitWindow {
     /// Returns how many more bytes the leader may propose. The last request that it admits may exceed that.
     pub(super) fn available_bytes(&self) -> usize {
-        if sequor_wal::injected_bugs::is_injected("narrow-no-commit-window") {
-            return usize::MAX;
-        }
+        inject_bug!(NarrowNoCommitWindow, return usize::MAX);
         let bytes = if self.is_draining { 0 } else { self.measured_bytes.0 };
         bytes.max(WINDOW_BYTES_MIN).saturating_sub(self.uncommitted_bytes)
     }

@@ -2,10 +2,11 @@
 //!
 //! These functions modify nothing but the draft, so the leader can recover from a panic in them.
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{ProducerId, ProtocolFeature, Rejection, Response, Token};
 use sequor_state::{
     cluster::authorization::Principal,
-    ops::{EntryEffect, EvaluationResult, Operation, is_final},
+    ops::{self, EntryEffect, EvaluationResult, Operation},
 };
 use sequor_wal::{PrefetchTask, ReadError};
 
@@ -44,9 +45,8 @@ pub(super) fn evaluate(
 
     let values = context.applied().value_reader(queued_request.retries.blocking_policy());
     let values = values.with_draft(draft.machine.index(), &draft.values);
-    let is_late = sequor_wal::injected_bugs::is_injected("compared-on-applied")
-        && matches!(operation, Operation::Txn(_));
-    let state = if is_late { context.state.machine() } else { &draft.machine };
+    let state = &draft.machine;
+    inject_bug!(ComparedOnApplied if matches!(operation, Operation::Txn(_)), let state = context.state.machine());
     let evaluation = operation.evaluate(state, &values);
     match (values.into_fetches(), queued_request.request.producer()) {
         (Ok(fetches), Some(producer)) if !fetches.is_empty() => {
@@ -58,9 +58,9 @@ pub(super) fn evaluate(
 
     // Respond without confirming leadership if no later entry can change the result, and the applied state gives
     // the same result.
-    let unproven = sequor_wal::injected_bugs::is_injected("unproven-duplicate");
-    let is_final = is_final(operation, &evaluation)
-        && (unproven || context.state.machine().evaluate(operation) == evaluation);
+    let is_final =
+        ops::is_final(operation, &evaluation) && context.state.machine().evaluate(operation) == evaluation;
+    inject_bug!(UncommittedDuplicate, let is_final = ops::is_final(operation, &evaluation));
     match evaluation {
         EvaluationResult::AlreadyApplied(response) if is_final => AdmissionResult::Immediate(response),
         EvaluationResult::Reject(rejection) if is_final => {

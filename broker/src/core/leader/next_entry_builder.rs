@@ -1,10 +1,10 @@
 //! The draft of the next log entry, which the leader builds by evaluating queued requests.
 
 use bytes::Bytes;
-use sequor_protocol::{KeyRange, ProducerId, Response, limits::ENTRY_BYTES_MAX};
+use sequor_injected_bugs::inject_bug;
+use sequor_protocol::{ProducerId, Response, limits::ENTRY_BYTES_MAX};
 use sequor_state::{
     entry_effects::ENTRY_DATA_HEADER_BYTES,
-    keys::kv::KeyWrite,
     ops::{EntryEffect, EvaluationResult, Operation},
     state_machine::StateMachine,
 };
@@ -51,9 +51,7 @@ impl EntryDraft {
             self.values.push((done.op.values_at, done.op.values.clone()));
         }
         let response = self.machine.apply_unchecked(&effect);
-        if sequor_wal::injected_bugs::is_injected("operation-panics") {
-            panic_at_marked_keys(&effect);
-        }
+        inject_bug!(OperationPanics, panic_at_marked_keys(&effect));
         self.effects.push(effect);
         response
     }
@@ -70,15 +68,18 @@ impl EntryDraft {
         let mut rebuilt =
             Self::new(head, self.machine.index(), self.machine.log_time_ms(), self.machine.wall_ms());
         self.effects.drain(..).take(kept).for_each(|effect| _ = rebuilt.write(effect));
-        if !sequor_wal::injected_bugs::is_injected("draft-not-rebuilt") {
-            self.machine = rebuilt.machine;
-        }
+        inject_bug!(DraftNotRebuilt, rebuilt.machine = self.machine.clone());
+        self.machine = rebuilt.machine;
         (self.effects, self.bytes, self.values) = (rebuilt.effects, rebuilt.bytes, rebuilt.values);
     }
 }
 
 /// An injected bug for tests with real processes: a put of `panic/put` and a deletion of `panic/delete` panic.
+#[cfg(sequor_bugs)]
 fn panic_at_marked_keys(effect: &EntryEffect) {
+    use sequor_protocol::KeyRange;
+    use sequor_state::keys::kv::KeyWrite;
+
     for written in effect.key_changes().iter().flat_map(|change| change.written) {
         match written {
             KeyWrite::Put { key, .. } => assert!(key != "panic/put", "an injected bug"),

@@ -15,6 +15,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{BrokerId, Rejection, Response};
 use sequor_wal::{Index, Term};
 
@@ -152,7 +153,9 @@ impl PendingResponses {
             return released;
         }
         for (index, (expected, responses)) in self.entries.range_mut(self.released_index + 1..=commit) {
-            if term(*index) != Some(*expected) && !sequor_wal::injected_bugs::is_injected("waiter-by-index") {
+            let is_replaced = term(*index) != Some(*expected);
+            inject_bug!(WaiterByIndex, let is_replaced = false);
+            if is_replaced {
                 released.rejected.extend(leadership_lost_responses(std::mem::take(responses), None));
                 continue;
             }
@@ -191,8 +194,8 @@ impl PendingResponses {
         leader: Option<BrokerId>,
     ) -> Vec<(RequestOrigin, Response)> {
         self.early_acks.clear();
-        let first_lost =
-            if sequor_wal::injected_bugs::is_injected("waiter-by-index") { Index::MAX } else { commit + 1 };
+        let first_lost = commit + 1;
+        inject_bug!(WaiterByIndex, let first_lost = Index::MAX);
         let above = self.entries.split_off(&first_lost);
         let entries = above.into_values().flat_map(|(_, responses)| responses);
         let proofs = std::mem::take(&mut self.rounds).into_iter().flat_map(|round| round.responses);

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{BrokerCounters, ListLeasesResponse, ProducerId, Rejection, Response};
 use sequor_state::{
     catch_panic::{self, CaughtPanic},
@@ -79,9 +80,7 @@ impl Proposer {
     pub(super) fn observe_commits(&mut self, context: &mut LeaderContext<'_>) {
         let commit = context.replica.commit_index();
         self.window.record_commit(context.now, commit, context.replica.election_timeout_us());
-        if sequor_wal::injected_bugs::is_injected("overlay-dropped-at-commit") {
-            self.speculative.take_if(|head| head.index <= commit);
-        }
+        inject_bug!(SpeculativeStateDroppedAtCommit, self.speculative.take_if(|head| head.index <= commit));
 
         if context.replica.can_evaluate() && self.speculative.is_none() {
             context.replica.cap_session_grace(context.now, context.state.machine());
@@ -141,12 +140,11 @@ impl Proposer {
         if draft.effects.is_empty() {
             self.deadlines.renew(&draft.renewed, head.machine.sessions(), log_time_ms);
             if !draft.responses.is_empty() {
-                let skip_read_index = sequor_wal::injected_bugs::is_injected("unproven-read");
-                let needs = if skip_read_index { 0 } else { head.index };
-                let round = context.pending_responses.wait_for_read_index(needs, draft.responses);
-                if skip_read_index {
-                    context.pending_responses.confirm_round(round, 0);
-                }
+                inject_bug!(LeaderSkipsReadIndex, {
+                    let round = context.pending_responses.wait_for_read_index(0, draft.responses);
+                    return context.pending_responses.confirm_round(round, 0);
+                });
+                let round = context.pending_responses.wait_for_read_index(head.index, draft.responses);
                 context.replica.request_read_index(round);
             }
             return;

@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{ListLeasesResponse, ProducerId};
 use sequor_state::leases::sessions::SessionTable;
 
@@ -39,9 +40,7 @@ impl TrackedDeadlines {
     pub(super) fn renew(&mut self, renewed: &[ProducerId], sessions: &SessionTable, log_time_ms: u64) {
         for &id in renewed {
             let Some(ttl_ms) = sessions.tracked_ttl_ms(id) else { continue };
-            if sequor_wal::injected_bugs::is_injected("stale-expiry") && self.by_id.contains_key(&id) {
-                continue;
-            }
+            inject_bug!(StaleExpiry if self.by_id.contains_key(&id), continue);
             let deadline_ms = log_time_ms.saturating_add(ttl_ms);
             if let Some(earlier_ms) = self.by_id.insert(id, deadline_ms) {
                 self.by_deadline.remove(&(earlier_ms, id));
@@ -71,14 +70,14 @@ impl TrackedDeadlines {
     /// because Raft may drop a proposal.
     pub(super) fn next_inherited(&mut self, sessions: &SessionTable) -> Vec<ProducerId> {
         let Some(from) = self.inherited_from else { return Vec::new() };
-        if sequor_wal::injected_bugs::is_injected("ttl-restarted-at-election") {
+        inject_bug!(TtlRestartedAtElection, {
             self.inherited_from = None;
             return sessions
                 .iter_from(from)
                 .map(|(id, _)| id)
                 .filter(|id| !self.by_id.contains_key(id))
                 .collect();
-        }
+        });
         let mut tracked = sessions.tracked_from(from);
         let examined = tracked.by_ref().take(EXTENSIONS_PER_ENTRY_MAX);
         let inherited: Vec<_> = examined.filter(|id| !self.by_id.contains_key(id)).collect();

@@ -10,6 +10,7 @@
 use std::{collections::BTreeSet, ops::Range};
 
 use bytes::Bytes;
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     Offset, ProducerId, RecordFilter, Response, SubscribeRequest, SubscriptionBatches, TopicError, TopicId,
     batch::Batch,
@@ -19,7 +20,7 @@ use sequor_state::{
     state_machine::StateMachine,
     topics::topic::Topic,
 };
-use sequor_wal::{Index, ReadBlockingPolicy, injected_bugs::is_injected};
+use sequor_wal::{Index, ReadBlockingPolicy};
 
 use super::ReadResult;
 use crate::core::{
@@ -113,7 +114,8 @@ impl Subscription {
 
     fn is_topic_deleted(&self, state: &StateMachine) -> bool {
         let current = self.topic().and_then(|name| state.topics().get(name)).map(Topic::id);
-        self.topic_id.is_some_and(|id| current != Some(id)) && !is_injected("topic-id-ignored")
+        inject_bug!(TopicIdIgnored, return false);
+        self.topic_id.is_some_and(|id| current != Some(id))
     }
 
     /// Returns whether the subscription follows chains of batches instead of scanning the log.
@@ -223,10 +225,11 @@ impl DeliveryBuilder<'_> {
     /// Adds the batches of the entries from `index` on, and advances `index` to where the next delivery continues.
     /// Returns `false` if the scan has stopped because that entry is not in memory.
     fn scan(&mut self, index: &mut Index, wait: ReadBlockingPolicy) -> Result<bool, HaltReason> {
-        let mut last = self.applied.state.index();
-        if is_injected("follower-serves-uncommitted") && !self.applied.replica.is_leader() {
-            (self.delivery.end, last) = (Offset(u64::MAX), self.applied.log().last_index());
-        }
+        let last = self.applied.state.index();
+        inject_bug!(FollowerServesUncommitted if !self.applied.replica.is_leader(), let last = {
+            self.delivery.end = Offset(u64::MAX);
+            self.applied.log().last_index()
+        });
         while self.delivery.next < self.delivery.end && *index <= last && self.remaining_bytes > 0 {
             let Some(data) = self.applied.data_at(*index, wait)? else { return Ok(false) };
             self.add_entry(*index, &data)?;

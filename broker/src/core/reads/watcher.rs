@@ -13,6 +13,7 @@
 //! request changes that are compacted: see [`WatchRequest::replay_from_log`].
 
 use bytes::Bytes;
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     KeyChange, KeyRange, KeyValue, RangeQuery, Response, Revision, WatchBatch, WatchRequest,
 };
@@ -112,8 +113,8 @@ impl Watcher {
     /// Creates a watcher. `state` is the current applied state.
     pub(super) fn new(watch: WatchRequest, state: &StateMachine) -> Self {
         let kv = state.kv();
-        let from = watch.from.filter(|_| !sequor_wal::injected_bugs::is_injected("watch-gap"));
-        let next = from.unwrap_or_else(|| kv.revision().plus(1));
+        let next = watch.from.unwrap_or_else(|| kv.revision().plus(1));
+        inject_bug!(WatchGap, let next = kv.revision().plus(1));
         let WatchRequest { keys, previous, replay_from_log: replays, .. } = watch;
         let until = Revision(next.0.saturating_sub(1));
         // Revision 1 is the empty view, so a watch from there needs only the changes from revision 2 on.
@@ -303,13 +304,11 @@ impl Watcher {
             applied.first_watchable_revision()
         };
         if self.snapshot.as_ref().map_or(self.next_revision < first || self.needs_snapshot, is_trimmed) {
-            match sequor_wal::injected_bugs::is_injected("compaction-swallows-changes") {
-                true => {
-                    (self.next_revision, self.cursor, self.scan_index) =
-                        (applied.machine().kv().oldest(), RevisionCursor::default(), None);
-                }
-                false => self.restart_with_snapshot(applied.machine()),
-            }
+            self.restart_with_snapshot(applied.machine());
+            inject_bug!(WatchSkipsCompactedChanges, {
+                self.snapshot = None;
+                self.next_revision = applied.machine().kv().oldest();
+            });
         }
         let newest = applied.machine().kv().revision();
         cached.take_if(|cached| self.snapshot.is_some() || !cached.applies_to(self, newest));

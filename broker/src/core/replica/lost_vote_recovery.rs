@@ -69,6 +69,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::BrokerId;
 use sequor_state::cluster::{initial_state::Member, members::ClusterMembership};
 use sequor_wal::{EntryId, Index, Term, Vote};
@@ -182,10 +183,8 @@ impl VoteRecovery {
     /// Returns a safe term and vote to restart with, or `None` until all required members have responded.
     #[must_use]
     pub fn vote(&self) -> Option<Vote> {
-        let is_enough = match sequor_wal::injected_bugs::is_injected("vote-without-asking-all") {
-            true => !self.reports.is_empty(),
-            false => self.missing_reports().is_empty(),
-        };
+        let is_enough = self.missing_reports().is_empty();
+        inject_bug!(VoteWithoutAskingAll, let is_enough = !self.reports.is_empty());
         let term = self.reports.values().map(|(term, _)| *term).fold(self.known.term, Term::max);
         let term = if self.has_peer_lost_vote { term + UNRECORDED_TERMS_MAX } else { term };
         is_enough.then_some(Vote { term, voted_for: self.broker.0 })

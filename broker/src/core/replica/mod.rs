@@ -44,13 +44,13 @@ pub use disk_full::to_protocol_resource;
 use election_timeout::ElectionTimeout;
 use follower_subscriptions::FollowerSubscriptions;
 use pending_fsync::PendingSync;
-use raft::eraftpb::ConfState;
 use raft_configuration::{conf_change, conf_state, is_same_conf};
 use raft_node::RaftNode;
 pub(super) use raft_node::RaftOutput;
 use raft_storage::LogStorage;
 pub(super) use raft_storage::{EntryFetchRequest, SCAN_READ_AHEAD_BYTES, from_raft, scan_fetch};
 use round_trips::PeerRoundTrips;
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{BrokerId, BrokerReadiness, ClockStatus, LeaderChanged, RaftRole};
 use sequor_state::{cluster::members::ClusterMembership, state_machine::StateMachine};
 use sequor_wal::{Index, Log, PrefetchTask, ReadBlockingPolicy, ReadError, Term, WriteCompletion, WriteTask};
@@ -134,11 +134,9 @@ impl Replica {
         (applied, commit): (Index, Index),
         now: MonotonicTime,
     ) -> Self {
-        let is_new = applied == 0 && state.members().get(settings.broker).is_none();
-        let conf = match is_new && sequor_wal::injected_bugs::is_injected("member-without-members") {
-            true => ConfState::default(),
-            false => conf_state(state.members()),
-        };
+        let conf = conf_state(state.members());
+        inject_bug!(MemberWithoutMembers if applied == 0 && state.members().get(settings.broker).is_none(),
+            let conf = raft::eraftpb::ConfState::default());
         let storage = LogStorage::new(log, conf, commit.max(applied));
         let has_had_reserve = storage.log.has_all_spares();
         let node = RaftNode::new(settings.broker.0, storage, applied, settings.timing, settings.seed);
@@ -500,16 +498,11 @@ impl Replica {
         after: &ClusterMembership,
     ) {
         let Some(change) = conf_change(before, after) else { return };
-        if sequor_wal::injected_bugs::is_injected("member-change-twice") && index <= self.commit_at_startup {
-            let _first = self.node.apply_conf_change(&change);
-        }
+        inject_bug!(MemberChangeTwice if index <= self.commit_at_startup, _ = self.node.apply_conf_change(&change));
         let conf = self.node.apply_conf_change(&change);
         let is_same = conf.as_ref().is_ok_and(|conf| is_same_conf(conf, &conf_state(after)));
-        let bugs = ["member-learner-counted", "member-removed-counted"];
-        let is_wrong_on_purpose = bugs.into_iter().any(sequor_wal::injected_bugs::is_injected);
-        assert!(
-            is_same || is_wrong_on_purpose,
-            "after entry {index} raft has {conf:?}, and the state has {after:?}"
-        );
+        inject_bug!(MemberLearnerCounted, return);
+        inject_bug!(MemberRemovedCounted, return);
+        assert!(is_same, "after entry {index} raft has {conf:?}, and the state has {after:?}");
     }
 }

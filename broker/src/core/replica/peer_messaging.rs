@@ -12,6 +12,7 @@
 //!   it appends.
 
 use raft::eraftpb::{Message, MessageType};
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::BrokerId;
 use sequor_wal::ReadError;
 
@@ -96,9 +97,8 @@ impl Replica {
         since: MonotonicTime,
     ) {
         let is_stalled = |at: &MonotonicTime| *at < since && now.since(*at) < MESSAGE_DELAY_US_MAX;
-        if self.last_contact.get(&peer).is_some_and(is_stalled)
-            && !sequor_wal::injected_bugs::is_injected("narrow-activity-ignored")
-        {
+        if self.last_contact.get(&peer).is_some_and(is_stalled) {
+            inject_bug!(NarrowActivityIgnored, return);
             self.node.record_alive(peer.0);
         }
     }

@@ -2,6 +2,7 @@
 //! roles.
 
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{BrokerId, MemberRole};
 use sequor_state::cluster::members::ClusterMembership;
 
@@ -9,10 +10,10 @@ use sequor_state::cluster::members::ClusterMembership;
 pub(super) fn conf_state(members: &ClusterMembership) -> ConfState {
     let ids = |roles: &[MemberRole]| members.with_roles(roles).map(|id| id.0).collect::<Vec<_>>();
     let mut conf = ConfState::default();
-    if sequor_wal::injected_bugs::is_injected("member-learner-counted") && !members.is_joint() {
+    inject_bug!(MemberLearnerCounted if !members.is_joint(), {
         conf.set_voters(ids(&[MemberRole::Voter, MemberRole::Learner]));
         return conf;
-    }
+    });
     conf.set_voters(ids(&[MemberRole::Voter, MemberRole::Joining]));
     conf.set_learners(ids(&[MemberRole::Learner, MemberRole::Left]));
     if members.is_joint() {
@@ -29,24 +30,22 @@ pub(super) fn conf_change(members: &ClusterMembership, after: &ClusterMembership
         // An empty change leaves the joint configuration.
         return (!after.is_joint()).then_some(change);
     }
-    let is_removed_counted = sequor_wal::injected_bugs::is_injected("member-removed-counted");
     let mut changes = Vec::new();
     for entry in after.iter() {
         let before = members.get(entry.member.id).map(|before| before.role);
         let kind = match entry.role {
             role if before == Some(role) => continue,
-            MemberRole::Learner if !sequor_wal::injected_bugs::is_injected("member-learner-counted") => {
-                ConfChangeType::AddLearnerNode
-            }
-            MemberRole::Learner | MemberRole::Joining | MemberRole::Voter => ConfChangeType::AddNode,
-            MemberRole::Leaving if is_removed_counted => continue,
+            MemberRole::Learner => ConfChangeType::AddLearnerNode,
+            MemberRole::Joining | MemberRole::Voter => ConfChangeType::AddNode,
             MemberRole::Leaving | MemberRole::Left => ConfChangeType::AddLearnerNode,
         };
+        inject_bug!(MemberLearnerCounted if entry.role == MemberRole::Learner, let kind = ConfChangeType::AddNode);
+        inject_bug!(MemberRemovedCounted if entry.role == MemberRole::Leaving, continue);
         changes.push((entry.member.id, kind));
     }
-    let is_gone = |id| after.get(id).is_none() && !is_removed_counted;
-    let gone = members.iter().filter(|before| is_gone(before.member.id));
+    let gone = members.iter().filter(|before| after.get(before.member.id).is_none());
     changes.extend(gone.map(|gone| (gone.member.id, ConfChangeType::RemoveNode)));
+    inject_bug!(MemberRemovedCounted, changes.retain(|(id, _)| after.get(*id).is_some()));
     if changes.is_empty() {
         return None;
     }

@@ -27,6 +27,7 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     self as wire, BatchMetadata, BatchPosition, Epoch, Instance, Offset, OffsetSpan, ProducerId, Rejection,
     ResolveResponse, Sequence,
@@ -261,9 +262,8 @@ impl ProducerEntry {
     /// Returns whether an epoch later than the sender's has written any of these sequence numbers.
     fn is_written_by_later_epoch(&self, SequenceRange { epoch, first, end }: SequenceRange) -> bool {
         let mut written = self.window.iter_from(first).take_while(|slot| slot.first < end);
-        !sequor_wal::injected_bugs::is_injected("equal-is-mine")
-            && epoch < self.epoch
-            && (end > self.epoch_start || written.any(|slot| slot.epoch > epoch))
+        inject_bug!(OtherWritersAppendAcknowledged, return false);
+        epoch < self.epoch && (end > self.epoch_start || written.any(|slot| slot.epoch > epoch))
     }
 
     /// Returns the offsets of the sequence numbers `first..end`, and the epochs that wrote them.

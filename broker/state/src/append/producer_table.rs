@@ -18,6 +18,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     self as wire, BatchLocation, BatchPosition, Epoch, Instance, Offset, ProducerId, Rejection,
     RetireResponse, Sequence, batch::Batch, encoding::size_of,
@@ -92,10 +93,8 @@ impl ProducerTable {
             return Ok(OpenProducerDecision::AlreadyOpen(producer.describe(id)));
         }
         producer.check_epoch(expected)?;
-        Ok(OpenProducerDecision::BumpEpoch(
-            id,
-            producer.epoch.plus(u64::from(!sequor_wal::injected_bugs::is_injected("epoch-reused"))),
-        ))
+        inject_bug!(EpochReused, return Ok(OpenProducerDecision::BumpEpoch(id, producer.epoch)));
+        Ok(OpenProducerDecision::BumpEpoch(id, producer.epoch.plus(1)))
     }
 
     /// Classifies a batch as new or as a duplicate.

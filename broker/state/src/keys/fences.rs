@@ -13,6 +13,7 @@ use std::{collections::BTreeSet, ops::Bound};
 
 use bytes::Bytes;
 use imbl::OrdMap;
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     self as wire, FenceScope, FenceStatus, KeyRange, LimitedResourceKind, ProducerId, Rejection, Revision,
     Token, limits::FENCES_MAX,
@@ -201,7 +202,7 @@ fn overlapping<'a>(all: &'a OrdMap<FenceScope, FenceHolder>, scope: &FenceScope)
 
 /// Returns the fencing token for a transaction evaluated at revision `at`: the revision that it creates.
 pub(crate) fn next_fencing_token(at: Revision) -> Token {
-    let at = if sequor_wal::injected_bugs::is_injected("token-reused") { Revision(at.0 & !31) } else { at };
+    inject_bug!(TokenReused, let at = Revision(at.0 & !31));
     Token(at.plus(1).0)
 }
 

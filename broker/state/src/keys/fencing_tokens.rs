@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{FenceScope, ProducerId, Rejection, Token};
 
 use super::{fences::FenceHolder, kv::KeyWrite};
@@ -19,7 +20,8 @@ impl StateMachine {
     /// Returns [`Rejection::FencingTokenRequired`] if an effect writes to a fenced scope without its current token or
     /// after its lease has ended, or takes over a held fence without its token.
     pub fn check_fencing_tokens(&self, effects: &[EntryEffect], tokens: &[Token]) -> Result<(), Rejection> {
-        if self.fences.len() == 0 || sequor_wal::injected_bugs::is_injected("tokens-ignored") {
+        inject_bug!(TokensIgnored, return Ok(()));
+        if self.fences.len() == 0 {
             return Ok(());
         }
         let granted = effects.iter().flat_map(|effect| match effect {
@@ -42,8 +44,8 @@ impl StateMachine {
             let FenceHolder { token, lease } = self.fences.holder(scope).expect("the scope is fenced");
             let is_held = self.sessions.is_alive(lease);
             let is_granted = granted.contains(scope);
-            let is_fence_lost = sequor_wal::injected_bugs::is_injected("guard-lost-with-lease") && !is_held;
-            let may_write = is_granted || is_held && tokens.contains(&token) || is_fence_lost;
+            let may_write = is_granted || is_held && tokens.contains(&token);
+            inject_bug!(FenceLostWithLease if !is_held, continue);
             if !may_write {
                 return Err(Rejection::FencingTokenRequired { scope: scope.clone(), token, is_held });
             }

@@ -24,6 +24,7 @@
 //! Each session purpose has its own limit, so sessions leaked for one purpose do not exhaust the others.
 
 use imbl::{OrdMap, OrdSet};
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     Instance, OpenSessionRequest, ProducerId, Rejection, SessionPurpose, limits::SESSION_TTL_MS_MAX,
 };
@@ -197,9 +198,9 @@ impl SessionTable {
     /// Restarts the TTL of a session, and makes it untracked.
     pub(crate) fn apply_extension(&mut self, id: ProducerId, log_time_ms: u64) {
         self.update(id, |session| {
-            if !sequor_wal::injected_bugs::is_injected("lease-early-after-election") {
-                session.deadline_ms = log_time_ms.saturating_add(session.ttl_ms);
-            }
+            let deadline_ms = log_time_ms.saturating_add(session.ttl_ms);
+            inject_bug!(LeaseEarlyAfterElection, let deadline_ms = session.deadline_ms);
+            session.deadline_ms = deadline_ms;
             session.is_tracked = false;
         });
     }

@@ -9,6 +9,7 @@
 //! ```
 
 use imbl::OrdMap;
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     IdempotencyKey, InvalidRequestPart, LimitedResourceKind, Offset, Rejection, Sequence,
     limits::DEADLINE_MS_MAX,
@@ -103,9 +104,7 @@ impl IdempotencyKeys {
 
     /// Records a committed transaction.
     pub(crate) fn insert(&mut self, key: IdempotencyKey, txn: CommittedTxn) {
-        if sequor_wal::injected_bugs::is_injected("once-forgotten") {
-            return;
-        }
+        inject_bug!(IdempotencyKeyNotStored, return);
         self.hash += entry_hash(key, txn);
         self.committed.insert((key.until_ms, key.id), txn);
     }

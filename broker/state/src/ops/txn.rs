@@ -19,11 +19,10 @@
 
 use std::collections::BTreeMap;
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     BatchPosition, Compare, FenceScope, Offset, Op, Rejection, Response, TxnResponse, batch::Batch,
 };
-
-use sequor_wal::injected_bugs::is_injected;
 
 use super::{AppendOp, EntryEffect, EvaluationResult, LoggedOp};
 use crate::{
@@ -55,15 +54,14 @@ impl StateMachine {
         let TxnDedupResult::Duplicate { outcome, end } = status else {
             return self.evaluate_new_txn(transaction, values);
         };
-        let uses_newest_revision = is_injected("retry-reevaluated") && outcome.at >= self.kv.oldest();
-        let (at, log_end) =
-            if uses_newest_revision { (self.kv.revision(), self.end) } else { (outcome.at, end) };
+        let at = outcome.at;
+        inject_bug!(RetryReevaluated if at >= self.kv.oldest(), let at = self.kv.revision());
         // Reading at an old revision costs more than the first attempt did, so a retry may exceed the CPU budget. The
         // transaction is committed and must not be rejected, so fall back to the stored outcome.
         let replayed = self.kv.resolve_revision(Some(at)).and_then(|at| {
             // End offsets have no history, but the outcome says which compare failed.
             let offset_holds = |index, _: &Compare| outcome.failed_compare != Some(index);
-            execute(transaction, &mut KvReader::new(&self.kv, at, values), log_end, offset_holds, |_| Ok(()))
+            execute(transaction, &mut KvReader::new(&self.kv, at, values), end, offset_holds, |_| Ok(()))
         });
         let response = replayed.unwrap_or_else(|_| transaction.duplicate_response(outcome, end));
         let topic_offsets = match response.offset {
@@ -87,7 +85,8 @@ impl StateMachine {
         let offset_holds = |_, compare: &Compare| match compare {
             Compare::End(is, expected) => is.holds(&self.end, expected),
             Compare::TopicEnd(name, is, expected) => {
-                is.holds(&self.topics.offsets(name).end, expected) || is_injected("topic-end-not-compared")
+                inject_bug!(TopicEndNotCompared, return true);
+                is.holds(&self.topics.offsets(name).end, expected)
             }
             _ => unreachable!("all other compares have keys"),
         };
@@ -148,9 +147,8 @@ fn execute(
     check: impl FnOnce(&[Op]) -> Result<(), Rejection>,
 ) -> Result<TxnResponse, Rejection> {
     let request = &transaction.request;
-    let skips_compares = is_injected("commit-not-compared") && !request.then.batches.is_empty();
-    let failed_compare =
-        if skips_compares { None } else { reader.first_failed_compare(&request.when, offset_holds)? };
+    let failed_compare = reader.first_failed_compare(&request.when, offset_holds)?;
+    inject_bug!(CommitNotCompared if !request.then.batches.is_empty(), let failed_compare = None);
     let (branch, batches) = transaction.branch(failed_compare.is_none());
     check(&branch.ops)?;
     Ok(TxnResponse {

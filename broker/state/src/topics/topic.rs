@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{BatchLocation, Offset, TopicId, TopicInfo, TopicRetention};
-use sequor_wal::{Index, injected_bugs::is_injected};
+use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
 use super::extent::Extent;
@@ -238,8 +239,10 @@ impl Topic {
             self.bytes -= oldest.bytes();
             match self.older.remove(&oldest.end) {
                 Some(_) => self.older_hash -= oldest.state_hash(),
-                None if is_injected("topic-offset-reused") => *self = Self::new(self.id, self.retention),
-                None => self.newest = None,
+                None => {
+                    self.newest = None;
+                    inject_bug!(TopicOffsetReused, *self = Self::new(self.id, self.retention));
+                }
             }
         }
     }

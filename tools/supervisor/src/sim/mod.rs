@@ -31,20 +31,23 @@ use std::{ops::Range, time::Duration};
 
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
+#[cfg(sequor_bugs)]
+use sequor_injected_bugs::Bug;
 
 const SEEDS: Range<u64> = 0..2000;
 
 /// The injectable bugs, each with the violation that the checker must report. The first five were once real bugs.
-const INJECTED_BUGS: [(&str, &str); 9] = [
-    ("helper-without-watchdog", "TWO COMMANDS"),
-    ("watchdog-trusts-its-holder", "TWO COMMANDS"),
-    ("refused-keeps-its-lease", "NO PROGRESS"),
-    ("full-in-silence", "MISSING WARNING"),
-    ("outage-is-set-aside", "DEAD LETTERS"),
-    ("descendants-stay", "TWO COMMANDS"),
-    ("sigterm-is-enough", "NO PROGRESS"),
-    ("gives-back-too-soon", "TWO COMMANDS"),
-    ("late-success", "FALSE SUCCESS"),
+#[cfg(sequor_bugs)]
+const INJECTED_BUGS: [(Bug, &str); 9] = [
+    (Bug::HelperWithoutWatchdog, "TWO COMMANDS"),
+    (Bug::WatchdogTrustsItsHolder, "TWO COMMANDS"),
+    (Bug::RejectedHolderKeepsLease, "NO PROGRESS"),
+    (Bug::NoWarningWhenFull, "MISSING WARNING"),
+    (Bug::OutageDeadLettered, "DEAD LETTERS"),
+    (Bug::DescendantsStay, "TWO COMMANDS"),
+    (Bug::NoSigkill, "NO PROGRESS"),
+    (Bug::LeaseReleasedEarly, "TWO COMMANDS"),
+    (Bug::LateSuccess, "FALSE SUCCESS"),
 ];
 
 /// The result of a check. The error describes the violation.
@@ -71,13 +74,15 @@ fn no_seed_violates_an_invariant() {
     }
 }
 
+/// Needs a build with the injected bugs, as in `.ci/run`: see `tools/scripts/with-bugs`.
+#[cfg(sequor_bugs)]
 #[test]
 fn checker_finds_every_injected_bug() {
     for (bug, expected) in INJECTED_BUGS {
-        crate::INJECTED_BUG.set(bug);
+        bug.activate_on_this_thread();
         let is_found = |seed: &u64| run(*seed).is_err_and(|violation| violation.starts_with(expected));
         let seed =
-            SEEDS.clone().find(is_found).unwrap_or_else(|| panic!("no seed found the injected bug {bug}"));
-        println!("{bug}: {expected} in seed {seed}");
+            SEEDS.clone().find(is_found).unwrap_or_else(|| panic!("no seed found the injected bug {bug:?}"));
+        println!("{bug:?}: {expected} in seed {seed}");
     }
 }

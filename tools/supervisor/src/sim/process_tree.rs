@@ -5,10 +5,11 @@ use std::{collections::VecDeque, time::Duration};
 
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
+use sequor_injected_bugs::inject_bug;
 
 use super::{CheckResult, ms};
 use crate::{
-    SupervisorMessage, TimeSinceBoot, UnixSignal, WatchdogExitMessage, is_injected,
+    SupervisorMessage, TimeSinceBoot, UnixSignal, WatchdogExitMessage,
     supervisor::ConcurrencySlotId,
     watchdog::{Watchdog, WatchdogAction, WatchdogEvent},
 };
@@ -96,9 +97,7 @@ impl ProcessTree {
     pub(super) fn orphan(&mut self) {
         (self.is_stopped, self.is_reaped) = (false, true);
         // A former bug with `gzip`: a helper process without a watchdog kept running after its holder died.
-        if is_injected("helper-without-watchdog") {
-            self.watchdog = None;
-        }
+        inject_bug!(HelperWithoutWatchdog, self.watchdog = None);
         self.events.push_back(WatchdogEvent::Orphaned);
     }
 

@@ -14,6 +14,7 @@ use raft::{
     ProgressState,
     eraftpb::{Message, MessageType},
 };
+use sequor_injected_bugs::inject_bug;
 use sequor_wal::Index;
 
 use super::{RaftNode, UNCOMMITTED_BYTES_MAX};
@@ -81,7 +82,8 @@ impl RaftNode {
     fn must_wait_for(&self, peer: u64) -> bool {
         self.raw.raft.prs().get(peer).is_some_and(|progress| match progress.state {
             ProgressState::Probe => {
-                progress.is_paused() && !sequor_wal::injected_bugs::is_injected("narrow-probe-repeated")
+                inject_bug!(NarrowProbeRepeated, return false);
+                progress.is_paused()
             }
             _ => progress.is_paused() && self.in_flight.bytes(peer) >= CATCH_UP_BYTES_MAX,
         })

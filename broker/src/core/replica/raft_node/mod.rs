@@ -33,6 +33,7 @@ use rand_chacha::{
     ChaCha8Rng,
     rand_core::{Rng, SeedableRng},
 };
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{RaftRole, limits::ENTRY_BYTES_MAX};
 use sequor_wal::{Index, Log, ReadBlockingPolicy, ReadError, Term, Vote};
 
@@ -188,9 +189,8 @@ impl RaftNode {
     /// Returns whether this broker is the leader and has applied an entry of its own term. From then on it knows every
     /// committed entry.
     pub(super) fn can_evaluate(&self) -> bool {
-        self.is_leader()
-            && (sequor_wal::injected_bugs::is_injected("admission-before-noop")
-                || self.raw.raft.apply_to_current_term())
+        inject_bug!(AdmissionBeforeNoop, return self.is_leader());
+        self.is_leader() && self.raw.raft.apply_to_current_term()
     }
 
     /// Returns the last index that is known to be committed.
@@ -567,11 +567,8 @@ impl RaftNode {
         });
         let number = ready.number();
         self.raw.advance_append_async(ready);
-        if sequor_wal::injected_bugs::is_injected("persist-early")
-            || sequor_wal::injected_bugs::is_injected("own-unsynced-copy") && self.is_leader()
-        {
-            self.raw.on_persist_ready(number);
-        }
+        inject_bug!(PersistEarly, self.raw.on_persist_ready(number));
+        inject_bug!(OwnUnsyncedCopy if self.is_leader(), self.raw.on_persist_ready(number));
         Ok(Some(work))
     }
 
@@ -593,10 +590,8 @@ impl RaftNode {
 
     /// Notifies Raft of what has become durable, and returns the messages that waited for it.
     pub(super) fn on_persisted(&mut self) -> Vec<Message> {
-        let durable = match sequor_wal::injected_bugs::is_injected("ack-before-sync") && !self.is_leader() {
-            true => self.log().generation(),
-            false => self.log().durable_generation(),
-        };
+        let durable = self.log().durable_generation();
+        inject_bug!(AckBeforeSync if !self.is_leader(), let durable = self.log().generation());
         let mut messages = Vec::new();
         while self.unpersisted.front().is_some_and(|first| first.generation <= durable) {
             let Some(persisted) = self.unpersisted.pop_front() else { break };

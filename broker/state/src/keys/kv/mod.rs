@@ -30,6 +30,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::{OrdMap, Vector};
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{ACL_PREFIX, KeyRange, ProducerId, Rejection, Revision, limits::BULK_DELETION_KEYS};
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
@@ -388,9 +389,7 @@ impl KvView {
         }
         self.revision = self.revision.plus(1);
         let mut begin = 0;
-        let limit_writes =
-            if sequor_wal::injected_bugs::is_injected("half-transaction") { 1 } else { usize::MAX };
-        let written = &written[..written.len().min(limit_writes)];
+        inject_bug!(HalfTransaction, let written = &written[..written.len().min(1)]);
         let mut changes = Vec::with_capacity(written.len());
         for written in written {
             match written {

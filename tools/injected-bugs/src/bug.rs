@@ -1,0 +1,185 @@
+//! The list of injected bugs, and the selection of the active one.
+
+use std::{cell::Cell, env, process, sync::LazyLock};
+
+macro_rules! define_bugs {
+    ($($(#[$doc:meta])+ $name:ident,)+) => {
+        /// An injected bug.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Bug {
+            $($(#[$doc])+ $name,)+
+        }
+
+        const BUGS_BY_NAME: &[(&str, Bug)] = &[$((stringify!($name), Bug::$name)),+];
+    };
+}
+
+define_bugs! {
+    // Found by `tools/scripts/hunt`, which reads this section. A prefix such as `Member` selects the fault profile.
+
+    /// A follower acknowledges entries before their fsync.
+    AckBeforeSync,
+    /// A `Ready` is reported to Raft as durable immediately.
+    PersistEarly,
+    /// The leader counts its own copy before its fsync.
+    OwnUnsyncedCopy,
+    /// The speculative state drops entries that are committed but not applied.
+    SpeculativeStateDroppedAtCommit,
+    /// A pending response waits for an index, regardless of which entry commits there.
+    WaiterByIndex,
+    /// A new leader evaluates requests before it has applied an entry of its term.
+    AdmissionBeforeNoop,
+    /// The leader responds to a retry from an uncommitted entry.
+    UncommittedDuplicate,
+    /// The producer table is empty after a restart.
+    ProducersLostAtRestart,
+    /// Opening a producer reuses the previous epoch.
+    EpochReused,
+    /// A truncation does not start a new segment.
+    TruncationKeepsSuffix,
+    /// Block checksums are not verified.
+    TornBlockAccepted,
+    /// A corrupt block is truncated like a torn write, although a later block proves that it was durable.
+    CorruptBlockTruncated,
+    /// One corrupt copy of the vote makes the older vote win.
+    TwoVotes,
+    /// Recovery does not fsync the data that it returns.
+    TrustUnsynced,
+    /// A writer's append is acknowledged because another writer appended the same content.
+    OtherWritersAppendAcknowledged,
+    /// The client reports a rejection while an earlier attempt may still succeed.
+    RejectionWhileInDoubt,
+    /// Compares use the applied state instead of the speculative state.
+    ComparedOnApplied,
+    /// Only the first key of a transaction is written.
+    HalfTransaction,
+    /// A retried transaction is evaluated again.
+    RetryReevaluated,
+    /// The brokers do not store idempotency keys.
+    IdempotencyKeyNotStored,
+    /// The leader reads keys without ReadIndex.
+    LeaderSkipsReadIndex,
+    /// A value is read one byte off its position.
+    ValueMisplaced,
+    /// A resumed watch receives only future changes.
+    WatchGap,
+    /// A follower serves a read without a ReadIndex from the leader.
+    FollowerSkipsReadIndex,
+    /// A follower delivers all records of its log.
+    FollowerServesUncommitted,
+    /// A follower with a fast clock does not adjust down to the leader's.
+    ClockNeverFalls,
+    /// A watch whose next revision was compacted silently skips ahead.
+    WatchSkipsCompactedChanges,
+    /// Log time is the leader's wall clock.
+    ExpiryByWallClock,
+    /// A new leader's clock is an hour ahead.
+    ExpiryAtElection,
+    /// The leader confirms a keep-alive that it does not log, but keeps the old deadline.
+    StaleExpiry,
+    /// Two successive holders of a fence get the same fencing token.
+    TokenReused,
+    /// Any client may write after the holder's lease expires.
+    FenceLostWithLease,
+    /// Fencing tokens are not checked.
+    TokensIgnored,
+    /// Compares are ignored in a transaction that appends records, such as a consumer offset commit.
+    CommitNotCompared,
+    /// Each new leader restarts the TTL of every session.
+    TtlRestartedAtElection,
+    /// A new leader relies on the logged deadline of a tracked session.
+    LeaseEarlyAfterElection,
+    /// A topic starts again at offset 0 after a trim of all its records.
+    TopicOffsetReused,
+    /// A compare of a topic's end offset always succeeds.
+    TopicEndNotCompared,
+    /// A subscription continues in a new topic with the same name.
+    TopicIdIgnored,
+    /// A broker deletes segments whose records a topic keeps.
+    TopicsNotRetained,
+    /// The log's first offset moves before the topics are trimmed.
+    TrimIgnoresTopics,
+    /// A learner counts as a voter.
+    MemberLearnerCounted,
+    /// A removed broker still counts as a voter.
+    MemberRemovedCounted,
+    /// A new broker starts without the initial members.
+    MemberWithoutMembers,
+    /// After a restart, Raft receives a configuration change twice.
+    MemberChangeTwice,
+    /// The leader keeps the changes of an operation that panicked.
+    DraftNotRebuilt,
+    /// A leader repeats a probe whose first copy is still queued.
+    NarrowProbeRepeated,
+    /// The commit rate does not limit the uncommitted bytes.
+    NarrowNoCommitWindow,
+    /// Only complete messages show that a peer is alive.
+    NarrowActivityIgnored,
+    /// A broker that has lost its vote queries only one other broker.
+    VoteWithoutAskingAll,
+    /// A checkpoint's segment table lists segments that a truncation can still hide.
+    TableHoldsUncommitted,
+    /// The leader never relocates promised data.
+    NoRelocation,
+    /// A broker does not record that it has deleted its log for a snapshot.
+    DiscardedLogForgotten,
+
+    // Used by integration tests.
+
+    /// A snapshot replaces a longer log.
+    SnapshotDropsAcknowledged,
+    /// A put of the key `panic/put` and a deletion of `panic/delete` panic on the leader.
+    OperationPanics,
+
+    // Found by the supervisor's simulator.
+
+    /// A process has no watchdog, and keeps running after its lease holder has died.
+    HelperWithoutWatchdog,
+    /// A watchdog ignores the lease deadline while the lease holder is alive.
+    WatchdogTrustsItsHolder,
+    /// A supervisor that the cluster rejects keeps running with its lease.
+    RejectedHolderKeepsLease,
+    /// A supervisor whose slots are all in use logs no warning.
+    NoWarningWhenFull,
+    /// Consecutive failing records are dead-lettered without a limit.
+    OutageDeadLettered,
+    /// A watchdog reports a termination before the child processes have exited.
+    DescendantsStay,
+    /// No SIGKILL follows a SIGTERM while the lease is valid.
+    NoSigkill,
+    /// A supervisor exits and releases its lease while a command is running.
+    LeaseReleasedEarly,
+    /// A watchdog reports an exit code after the lease has expired.
+    LateSuccess,
+}
+
+static SELECTED_BUG: LazyLock<Option<Bug>> = LazyLock::new(bug_from_environment);
+
+thread_local! {
+    static ACTIVE_BUG: Cell<Option<Bug>> = Cell::new(*SELECTED_BUG);
+}
+
+impl Bug {
+    /// Returns whether this bug is active. Exits the process with code 2 if `SEQUOR_BUG` names an unknown bug.
+    #[must_use]
+    pub fn is_active(self) -> bool {
+        ACTIVE_BUG.get() == Some(self)
+    }
+
+    /// Makes this bug the only active one on the current thread, regardless of `SEQUOR_BUG`.
+    pub fn activate_on_this_thread(self) {
+        ACTIVE_BUG.set(Some(self));
+    }
+}
+
+fn bug_from_environment() -> Option<Bug> {
+    let selected = env::var_os("SEQUOR_BUG").filter(|name| !name.is_empty())?;
+    let Some((_, bug)) = BUGS_BY_NAME.iter().find(|(name, _)| selected == *name) else {
+        // The simulator would catch a panic and report a violation, as if it had found the bug.
+        eprintln!(
+            "error: unknown bug {selected:?} in SEQUOR_BUG: use a name from tools/injected-bugs/src/bug.rs"
+        );
+        process::exit(2);
+    };
+    Some(*bug)
+}
