@@ -48,6 +48,10 @@ pub(in crate::core) struct EntryFetchRequest {
 /// Number of bytes that a sequential reader loads beyond the entry that it needs.
 pub(in crate::core) const SCAN_READ_AHEAD_BYTES: u64 = 1 << 20;
 
+/// Maximum size in bytes of the unapplied entries that Raft may read before an election. A leader can commit about
+/// this much at once, so a lower limit would also affect followers that are not lagging.
+pub(super) const ELECTION_SCAN_BYTES_MAX: u64 = 64 << 20;
+
 impl LogStorage {
     /// Creates the storage for a recovered log. `commit` is the last index known to be committed. `conf` is the
     /// configuration after the last applied entry.
@@ -127,6 +131,19 @@ impl LogStorage {
         }
     }
 
+    /// Reads the committed, unapplied entries in which Raft searches for membership changes before an election. The
+    /// `raft` crate requests them without a size limit (raft-rs #530), and uses only their types.
+    ///
+    /// The entries beyond [`ELECTION_SCAN_BYTES_MAX`] may contain a membership change, so the result reports one. Raft
+    /// then does not campaign until the broker has applied more entries.
+    fn entries_for_election_scan(&self, low: Index, high: Index) -> Result<Vec<Entry>, ReadError> {
+        let mut entries = self.log.entries(low, high, ELECTION_SCAN_BYTES_MAX)?;
+        if let Some(last) = entries.last_mut().filter(|last| last.index + 1 < high) {
+            last.kind = EntryKind::ConfChange;
+        }
+        Ok(entries)
+    }
+
     /// Takes the error of the first failed read, if any. The broker must then stop.
     pub(super) fn take_failure(&mut self) -> Option<ReadError> {
         self.failure.get_mut().take()
@@ -156,8 +173,7 @@ impl Storage for LogStorage {
     ) -> raft::Result<Vec<RaftEntry>> {
         let entries = match bytes_max.into() {
             Some(bytes_max) => self.resident_entries(low, high, bytes_max, context.can_async()),
-            // Before an election, Raft searches the unapplied entries for membership changes, and must see them all.
-            None => self.log.entries(low, high, u64::MAX).map(Some),
+            None => self.entries_for_election_scan(low, high).map(Some),
         };
         match entries {
             Ok(Some(entries)) => Ok(entries.into_iter().map(to_raft).collect()),

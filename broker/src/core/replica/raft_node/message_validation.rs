@@ -74,6 +74,8 @@ impl RaftNode {
     /// - The acknowledgement overtook this message, which is now stale.
     /// - The follower's disk has lost entries. Raft would resend them, which would hide the loss before a heartbeat
     ///   could make the follower detect it.
+    ///
+    /// Dropping the message also keeps the follower's next index above its match index (raft-rs #557).
     fn retracts_acknowledgement(&self, message: &Message) -> bool {
         self.is_leader() && message.reject && message.index <= self.match_index(message.from)
     }

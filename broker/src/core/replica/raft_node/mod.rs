@@ -21,6 +21,8 @@
 
 mod flow_control;
 mod message_validation;
+#[cfg(test)]
+mod tests;
 
 use std::{collections::VecDeque, fmt, ops::Range};
 
