@@ -9,10 +9,9 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    cluster::{Cluster, env_or, wait_for},
-    databases::Databases,
-};
+use sequor_test_support::databases::Databases;
+
+use crate::cluster::{Cluster, env_or, wait_for};
 
 /// A seeded pseudo-random number generator.
 struct Lcg(u64);

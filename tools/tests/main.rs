@@ -17,7 +17,6 @@ mod cluster;
 mod cluster_wait_notice;
 mod consumer_groups;
 mod cron;
-mod databases;
 mod dev_cluster;
 mod documented_limits;
 mod full_disk;

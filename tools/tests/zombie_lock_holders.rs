@@ -12,8 +12,9 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use sequor_test_support::databases::Databases;
 
-use crate::{cluster::Cluster, databases::Databases, locks};
+use crate::{cluster::Cluster, locks};
 
 const LOCKS: usize = 20;
 /// Number of holders after the first one of each lock. All holders but the last become zombies.

@@ -6,14 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod change_to_record_mapping;
-#[path = "../../tests/cluster/wait.rs"]
-mod cluster;
-#[path = "../../tests/databases.rs"]
-#[expect(dead_code, reason = "these tests start their own server")]
-mod databases;
 mod lost_changes;
-#[path = "../../tests/postgres_tls.rs"]
-mod postgres_tls;
 mod running_conditions;
 mod schema_changes;
 mod table_topics;
@@ -26,27 +19,20 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use cluster::wait_for;
-use databases::{NOBODY, find};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use sequor_broker::testing::Cluster;
 use sequor_capture_state::{CdcState, CdcStatus};
 use sequor_client::{Client, Record};
+use sequor_test_support::{
+    combined_output,
+    databases::{NOBODY, find},
+    ok, postgres_tls, wait_for,
+};
 use tempfile::{NamedTempFile, TempDir};
 use tokio::runtime::Runtime;
 
 const ORDERS: &str = "CREATE TABLE orders (id int PRIMARY KEY, note text);";
 const TABLE: [&str; 2] = ["--table", "orders"];
-
-fn ok(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", combined_output(&output));
-    String::from_utf8(output.stdout).unwrap()
-}
-
-fn combined_output(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
-}
 
 /// The test environment: a cluster and a PostgreSQL server. Each test's capture is named `shop`.
 struct CaptureEnv {

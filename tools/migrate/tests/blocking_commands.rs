@@ -8,7 +8,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{FIRST, SECOND, TTL, TestEnv, cluster::wait_for, combined_output, expect_success, ok};
+use super::{FIRST, SECOND, TTL, TestEnv, combined_output, expect_success, ok, wait_for};
 
 const SECOND_DOWN: (&str, &str) = ("0002_more.down.sql", "DELETE FROM notes WHERE note = 'second';");
 const COUNT: &str = "SELECT count(*) FROM notes;";

@@ -5,14 +5,8 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod blocking_commands;
-#[path = "../../tests/cluster/wait.rs"]
-mod cluster;
 mod copied_and_aliased_databases;
-#[path = "../../tests/databases.rs"]
-mod databases;
 mod mariadb;
-#[path = "../../tests/postgres_tls.rs"]
-mod postgres_tls;
 
 use std::{
     fs,
@@ -22,10 +16,14 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use databases::{Databases, NOBODY, find};
 use rustix::process::{Pid, Signal, kill_process};
 use sequor_broker::testing::Cluster;
 use sequor_client::{Client, reserved_keys::reserved_prefix};
+use sequor_test_support::{
+    combined_output,
+    databases::{Databases, NOBODY, find},
+    ok, postgres_tls, wait_for,
+};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
@@ -118,7 +116,7 @@ impl TestEnv {
         let mut holder = shell.spawn().unwrap();
         writeln!(holder.stdin.as_mut().unwrap(), "BEGIN; {sql};").unwrap();
         let is_held = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction';";
-        cluster::wait_for("an open transaction", || (self.query("postgres", is_held) == "1").then_some(()));
+        wait_for("an open transaction", || (self.query("postgres", is_held) == "1").then_some(()));
         holder
     }
 
@@ -158,7 +156,7 @@ impl Pooler {
         }
         let pooler = Self(command.spawn().unwrap());
         let socket = dir.join(format!(".s.PGSQL.{POOLER_PORT}"));
-        cluster::wait_for("PgBouncer to listen", || socket.exists().then_some(()));
+        wait_for("PgBouncer to listen", || socket.exists().then_some(()));
         Some(pooler)
     }
 }
@@ -168,12 +166,6 @@ impl Drop for Pooler {
         let _ignored = self.0.kill();
         let _ignored = self.0.wait();
     }
-}
-
-fn ok(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", combined_output(&output));
-    String::from_utf8(output.stdout).unwrap()
 }
 
 /// Runs a command, and asserts that it exits with code 3 and prints `expected`. Returns its output.
@@ -190,10 +182,6 @@ fn expect_rejection(command: &mut Command, expected: &str) -> String {
 fn expect_success(command: Child) {
     let output = command.wait_with_output().unwrap();
     assert!(output.status.success(), "{}", combined_output(&output));
-}
-
-fn combined_output(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
 fn rounds(default: u64) -> u64 {
@@ -767,7 +755,7 @@ fn a_frozen_runner_commits_nothing_when_it_wakes_up() {
     );
     let frozen = env.up(database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let query = "SELECT 1 FROM pg_stat_activity WHERE query LIKE '%pg_sleep%' AND pid <> pg_backend_pid();";
-    cluster::wait_for("the script to run", || (env.query(database, query) == "1").then_some(()));
+    wait_for("the script to run", || (env.query(database, query) == "1").then_some(()));
     let signal = |signal| kill_process(Pid::from_child(&frozen), signal).unwrap();
     signal(Signal::STOP);
     let output_text = ok(&mut env.up(database));
@@ -792,9 +780,7 @@ fn interrupted_index_build_completes_without_manual_recovery() {
     let mut reader = env.hold_transaction("INSERT INTO notes VALUES ('held')");
     let index_exists = "SELECT count(*) FROM pg_class WHERE relname = 'by_note';";
     let mut first = env.up(database).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    cluster::wait_for("the index build to start", || {
-        (env.query(database, index_exists) == "1").then_some(())
-    });
+    wait_for("the index build to start", || (env.query(database, index_exists) == "1").then_some(()));
     first.kill().unwrap();
     first.wait().unwrap();
     // The database continues the index build, and the next migration runner waits for it to finish.
@@ -862,7 +848,7 @@ fn script_with_a_minimum_version_waits_for_old_instances_to_exit() {
     });
     let old = env.runtime.block_on(migrator.instance(41, ttl)).unwrap();
     let up = env.up(&database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    cluster::wait_for("the first script to be done", || {
+    wait_for("the first script to be done", || {
         let events = env.runtime.block_on(migrator.events()).unwrap();
         events
             .iter()

@@ -14,14 +14,13 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
-
-use super::{
-    FIRST, TestEnv,
-    blocking_commands::wait_for_output,
-    cluster, combined_output,
+use sequor_test_support::{
+    combined_output,
     databases::{Databases, NOBODY, find},
-    expect_rejection, ok, rounds,
+    ok, wait_for,
 };
+
+use super::{FIRST, TestEnv, blocking_commands::wait_for_output, expect_rejection, rounds};
 
 /// A shell wrapper that kills the server and removes its files when the wrapper's stdin closes. That happens even if
 /// the tests are killed.
@@ -85,9 +84,7 @@ pub(crate) fn add(databases: &Databases) -> Option<String> {
     let client = find("mariadb")?;
     let mut create = Command::new(&client);
     create.args(["--no-defaults", "-uroot", "-S", &socket, "-e", &format!("CREATE DATABASE {name}")]);
-    cluster::wait_for("MariaDB to accept connections", || {
-        create.output().unwrap().status.success().then_some(())
-    });
+    wait_for("MariaDB to accept connections", || create.output().unwrap().status.success().then_some(()));
     let client = client.display();
     let script = format!("exec {client} --no-defaults -uroot -N -B -S {socket} {name}");
     fs::write(databases.path().join("mariadb"), script).unwrap();
@@ -117,7 +114,7 @@ fn wait_for_statement(env: &TestEnv, like: &str) {
         "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE() AND info LIKE '%{like}%' \
          AND id <> CONNECTION_ID();"
     );
-    cluster::wait_for(like, || (env.query(DATABASE, &query) != "0").then_some(()));
+    wait_for(like, || (env.query(DATABASE, &query) != "0").then_some(()));
 }
 
 /// A session with an uncommitted write to a table, which blocks DDL on that table.

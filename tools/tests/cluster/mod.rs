@@ -3,7 +3,6 @@
 //! No helper sleeps for a fixed time: each waits for a condition, with a timeout.
 
 pub(crate) mod append_process;
-mod wait;
 
 use std::{
     ffi::OsString,
@@ -23,7 +22,7 @@ use sequor_client::protocol::BrokerId;
 use serde_json::Value;
 use tempfile::TempDir;
 
-pub(crate) use self::wait::wait_for;
+pub(crate) use sequor_test_support::wait_for;
 
 /// Timeout for every wait. The slowest event is an election on a busy machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

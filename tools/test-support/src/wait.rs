@@ -1,4 +1,4 @@
-//! Polling for a condition. The tests of the database tools include this file, too.
+//! Polling for a condition.
 
 use std::{
     thread::sleep,
@@ -6,7 +6,7 @@ use std::{
 };
 
 /// Polls `condition` until it returns a value. Panics after 60 seconds.
-pub(crate) fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+pub fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(found) = condition() {

@@ -14,10 +14,10 @@ use std::{
 use rcgen::generate_simple_self_signed;
 use rustix::process::geteuid;
 
-use super::{
-    cluster, combined_output,
+use crate::{
+    combined_output,
     databases::{NOBODY, find},
-    ok,
+    ok, wait_for,
 };
 
 /// A PostgreSQL server on a local TCP port.
@@ -84,7 +84,7 @@ impl Drop for Server {
 
 /// Asserts that a program verifies the server as each `sslmode` demands. `connect` runs it with a URL and a password
 /// file.
-pub(crate) fn assert_tls_modes_are_enforced(connect: impl Fn(&str, &Path) -> Output) {
+pub fn assert_tls_modes_are_enforced(connect: impl Fn(&str, &Path) -> Output) {
     let Some(postgres) = find("postgres") else { return };
     let dir = tempfile::tempdir().unwrap();
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
@@ -92,9 +92,7 @@ pub(crate) fn assert_tls_modes_are_enforced(connect: impl Fn(&str, &Path) -> Out
     let root = format!("sslrootcert={}", dir.path().join("root.pem").display());
     let mut is_ready = Command::new(postgres.with_file_name("pg_isready"));
     is_ready.args(["-q", "-h", "127.0.0.1", "-p", &port.to_string()]);
-    cluster::wait_for("PostgreSQL to accept connections", || {
-        is_ready.status().unwrap().success().then_some(())
-    });
+    wait_for("PostgreSQL to accept connections", || is_ready.status().unwrap().success().then_some(()));
     for (host, options, expected_error) in [
         ("127.0.0.1", String::new(), ""),
         ("localhost", format!("sslmode=verify-full&{root}"), ""),

@@ -14,14 +14,14 @@ use std::{
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tempfile::TempDir;
 
-use crate::cluster::wait_for;
+use crate::wait_for;
 
 /// PostgreSQL does not run as root, so root runs it as the user `nobody`.
-pub(crate) const NOBODY: u32 = 65534;
+pub const NOBODY: u32 = 65534;
 
 /// SQLite and PostgreSQL, each with its own database.
 #[derive(Debug)]
-pub(crate) struct Databases {
+pub struct Databases {
     /// One shell script per database, which executes the SQL on its stdin.
     scripts: TempDir,
     /// The data directory of the databases.
@@ -30,7 +30,8 @@ pub(crate) struct Databases {
 }
 
 impl Databases {
-    pub(crate) fn start() -> Self {
+    /// Starts the databases that are installed.
+    pub fn start() -> Self {
         let [scripts, data] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let mut databases = Self { scripts, data, postgres: None };
         let data_dir = databases.data_dir().display().to_string();
@@ -55,28 +56,28 @@ impl Databases {
     }
 
     /// Returns the data directory, which has the file `sqlite` and the socket of PostgreSQL.
-    pub(crate) fn data_dir(&self) -> &Path {
+    pub fn data_dir(&self) -> &Path {
         self.data.path()
     }
 
     /// Returns the directory with one script per database.
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         self.scripts.path()
     }
 
     /// Returns the names of the available databases.
-    pub(crate) fn names(&self) -> Vec<String> {
+    pub fn names(&self) -> Vec<String> {
         let files = fs::read_dir(self.path()).unwrap();
         files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect()
     }
 
     /// Executes `sql` in every database, and returns their outputs.
-    pub(crate) fn run(&self, sql: &str) -> Vec<String> {
+    pub fn run(&self, sql: &str) -> Vec<String> {
         self.names().iter().map(|name| self.try_run(name, sql).unwrap()).collect()
     }
 
     /// Executes `sql` in one database. Returns its stdout, or its stderr on failure.
-    pub(crate) fn try_run(&self, name: &str, sql: &str) -> Result<String, String> {
+    pub fn try_run(&self, name: &str, sql: &str) -> Result<String, String> {
         let mut command = Command::new("sh");
         command
             .arg(self.path().join(name))
@@ -103,7 +104,7 @@ impl Drop for Databases {
 }
 
 /// Finds an installed program. Debian installs the PostgreSQL programs in one directory per version.
-pub(crate) fn find(program: &str) -> Option<PathBuf> {
+pub fn find(program: &str) -> Option<PathBuf> {
     let debian = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
     let debian = debian.map(|version| version.unwrap().path().join("bin"));
     // `/usr/sbin` is not in every user's `PATH`.

@@ -1,0 +1,11 @@
+//! Helpers that the integration tests of sequor's programs share. They panic on any failure.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod command_output;
+pub mod databases;
+pub mod postgres_tls;
+mod wait;
+
+pub use command_output::{combined_output, ok};
+pub use wait::wait_for;
