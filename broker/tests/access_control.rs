@@ -3,14 +3,15 @@
 use bytes::Bytes;
 use sequor_broker::core::ClientId;
 use sequor_client::protocol::{
-    ACL_PREFIX, AUDIT_ENTRIES_MAX, AUDIT_PREFIX, AclRule, AnnotateRequest, AuditEntry, BackupChunkRequest,
-    BrokerId, ChangeMemberRequest, ChangeTopicRequest, Compare, CompareOp, Epoch, FenceScope, GetEndRequest,
+    AUDIT_ENTRIES_MAX, AclRule, AnnotateRequest, AuditEntry, BackupChunkRequest, BrokerId,
+    ChangeMemberRequest, ChangeTopicRequest, Compare, CompareOp, Epoch, FenceScope, GetEndRequest,
     GetStatusRequest, IdempotencyKey, Instance, InvalidRequestPart, KeepAliveRequest, KeyRange,
     ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
     ListTopicsRequest, MemberChange, OPERATIONS, Offset, Op, OpenSessionRequest, ProducerId, RangeQuery,
     RangeRequest, Rejection, Request, ResolveRequest, Response, RetainRequest, RetireRequest, Revision,
     RevokeRequest, Sequence, SessionPurpose, SubscribeRequest, TopicChange, TopicRetention, TrimRequest,
     TxnBranch, TxnRequest, WatchRequest,
+    stored::{StoredValue as _, kinds},
 };
 
 use crate::manual_cluster::*;
@@ -75,7 +76,7 @@ fn operations(producer: ProducerId) -> Vec<(Request, &'static str)> {
         (change.into(), "admin"),
         (BackupChunkRequest::Checkpoint { index: None, at: 0 }.into(), "admin"),
         (BackupChunkRequest::Hold { backup: 1, from: 0 }.into(), "admin"),
-        (ListGroupsRequest { keys: KeyRange::one("\0position\0billing\0") }.into(), "group billing"),
+        (ListGroupsRequest { keys: KeyRange::one("\0group\0offset\0billing\0") }.into(), "group billing"),
         (
             ChangeTopicRequest { name: "orders".into(), change: TopicChange::Create(TopicRetention::Log) }
                 .into(),
@@ -138,7 +139,7 @@ fn every_operation_requires_an_acl_rule_except_for_the_administrator() {
         assert!(!is_rejected(&allowed), "{name} with `{rule}`: {allowed:?}");
         let is_unknown = matches!(allowed, Some(Response::Rejected(Rejection::Unsupported { .. })));
         assert!(!is_unknown, "{name}: no part of the broker handles the request");
-        change(&mut cluster, Op::delete(KeyRange::prefix(ACL_PREFIX)));
+        change(&mut cluster, Op::delete(kinds::ACL_RULE.all()));
         assert_eq!(
             is_rejected(&send_as(&mut cluster, client)),
             !is_unrestricted,
@@ -166,7 +167,7 @@ fn client_without_rules_cannot_write_entries_or_renew_leases() {
     };
     let keep_alive = || Request::from(KeepAliveRequest { sessions: vec![own.id] });
     assert!(!is_rejected(&Some(cluster.call_as(client, keep_alive()))));
-    cluster.call(transact(3, vec![Op::delete(KeyRange::prefix(ACL_PREFIX))]));
+    cluster.call(transact(3, vec![Op::delete(kinds::ACL_RULE.all())]));
     assert!(
         is_rejected(&Some(cluster.call_as(client, keep_alive()))),
         "a revoked client cannot keep its lock"
@@ -178,10 +179,10 @@ fn client_without_rules_cannot_write_entries_or_renew_leases() {
 }
 
 #[test]
-fn read_only_client_cannot_write_reserved_note_keys() {
+fn read_only_client_cannot_write_fence_reports() {
     let mut cluster = ManualCluster::with_leader();
     let client = cluster.core(1).register_client(CLIENT, None).unwrap();
-    let note = |number| transact(number, vec![Op::put(&b"\0late\0x"[..], "a note")]);
+    let note = |number| transact(number, vec![Op::put(&b"\0fence\0removal\0last\0"[..], "a note")]);
     allow(&mut cluster, 1, "read log");
     assert!(is_rejected(&Some(cluster.call_as(client, note(2)))));
     allow(&mut cluster, 3, "lock deploy");
@@ -364,7 +365,7 @@ fn a_session_belongs_to_the_certificate_that_opened_it() {
 
 /// Returns the audit log as principal, action and object.
 fn audit(cluster: &mut ManualCluster) -> Vec<[String; 3]> {
-    let (mut all, mut next) = (Vec::new(), Some(RangeQuery::new(KeyRange::prefix(AUDIT_PREFIX))));
+    let (mut all, mut next) = (Vec::new(), Some(RangeQuery::new(kinds::AUDIT_ENTRY.all())));
     while let Some(query) = next {
         let request = RangeRequest { query: query.clone(), history: false };
         let Response::Range(page) = cluster.call(request.into()) else {
@@ -373,14 +374,15 @@ fn audit(cluster: &mut ManualCluster) -> Vec<[String; 3]> {
         next = query.next_page(&page);
         all.extend(page.page.items);
     }
-    let audited = |value: &[u8]| AuditEntry::decode(value).unwrap();
-    let all = all.iter().map(|item| audited(item.value.as_ref().unwrap()));
+    let all = all.iter().map(|item| AuditEntry::decode(item).unwrap());
     let principal = |client, gateway: Option<String>| match gateway {
         Some(gateway) => format!("{client} through {gateway}"),
         None => client,
     };
-    all.map(|AuditEntry { client, change, target: of, gateway, .. }| [principal(client, gateway), change, of])
-        .collect()
+    all.map(|AuditEntry { client, change, target: of, impersonator, .. }| {
+        [principal(client, impersonator), change, of]
+    })
+    .collect()
 }
 
 #[test]
@@ -389,7 +391,7 @@ fn audit_log_records_each_change_once() {
     let (billing, producer) =
         (cluster.core(1).register_client("billing", None).unwrap(), cluster.open("billing/eu"));
     let rule = |rule: &str| rule.parse::<AclRule>().unwrap().key("billing");
-    let schedule = b"\0cron\0\0schedule\0nightly";
+    let schedule = b"\0cron\0definition\0nightly\0";
     let grant = transact(1, vec![Op::put(rule("admin"), ""), Op::put("an ordinary key", "")]);
     // A duplicate gets a response, but writes nothing.
     cluster.call(grant.clone());
@@ -410,27 +412,27 @@ fn audit_log_records_each_change_once() {
         };
         cluster.call_as(billing, RevokeRequest { session: opened.id }.into());
     }
-    cluster.call(transact(5, vec![Op::put("cron".parse::<AclRule>().unwrap().key("shop"), "")]));
+    cluster.call(transact(5, vec![Op::put("cron *".parse::<AclRule>().unwrap().key("shop"), "")]));
     let through_gateway = cluster.core(1).register_client("admin", Some("shop")).unwrap();
     cluster.call_as(through_gateway, transact(6, vec![Op::put(&schedule[..], "a command")]));
-    cluster.call(transact(7, vec![Op::delete(KeyRange::prefix(ACL_PREFIX))]));
+    cluster.call(transact(7, vec![Op::delete(kinds::ACL_RULE.all())]));
     let rejected = cluster.call_as(billing, TrimRequest { before: Offset(1), reclaim_now: true }.into());
     assert!(is_rejected(&Some(rejected)));
 
     let found = audit(&mut cluster);
     let lease = found[6][2].clone();
     let expected = [
-        ["admin", "rule given", "billing: admin"],
+        ["admin", "rule granted", "billing: admin"],
         ["billing", "log trimmed", "before offset 1"],
         ["billing", "producer retired", "billing/eu"],
         ["billing", "broker added", "4 at new:7400"],
-        ["billing", "schedule added", "nightly"],
-        ["billing", "schedule removed", "nightly"],
+        ["billing", "definition created", "cron nightly"],
+        ["billing", "definition deleted", "cron nightly"],
         ["billing", "lease revoked", &lease],
-        ["admin", "rule given", "shop: cron"],
-        ["shop through admin", "schedule added", "nightly"],
-        ["admin", "rule taken", "billing: admin"],
-        ["admin", "rule taken", "shop: cron"],
+        ["admin", "rule granted", "shop: cron *"],
+        ["shop through admin", "definition created", "cron nightly"],
+        ["admin", "rule revoked", "billing: admin"],
+        ["admin", "rule revoked", "shop: cron *"],
     ];
     assert_eq!(found, expected);
     cluster.converge();
@@ -442,7 +444,7 @@ fn audit_log_records_each_change_once() {
 fn audit_log_is_bounded_and_read_only() {
     let mut cluster = ManualCluster::with_leader();
     for number in 0..=AUDIT_ENTRIES_MAX / 50 {
-        let schedules = (0..50).map(|at| format!("\0cron\0\0schedule\0{number}/{at}"));
+        let schedules = (0..50).map(|at| format!("\0cron\0definition\0{number}/{at}\0"));
         let id = IdempotencyKey { id: (number as u128 + 1).to_le_bytes(), until_ms: 60_000 };
         let Request::Txn(txn) = transact(0, schedules.map(|key| Op::put(key, "")).collect()) else {
             unreachable!("`transact` returns a transaction")
@@ -450,9 +452,9 @@ fn audit_log_is_bounded_and_read_only() {
         cluster.call(TxnRequest { idempotency_key: Some(id), ..txn }.into());
     }
     let found = audit(&mut cluster);
-    assert_eq!((found.len(), &*found[0][2]), (AUDIT_ENTRIES_MAX, "1/0"), "the oldest ones are gone");
+    assert_eq!((found.len(), &*found[0][2]), (AUDIT_ENTRIES_MAX, "cron 1/0"), "the oldest ones are gone");
     for op in
-        [Op::put([AUDIT_PREFIX, b"x"].concat(), ""), Op::delete(KeyRange::between(&b"\0"[..], &b"\x01"[..]))]
+        [Op::put(kinds::AUDIT_ENTRY.key("x"), ""), Op::delete(KeyRange::between(&b"\0"[..], &b"\x01"[..]))]
     {
         let rejected = cluster.call_immediate(transact(1, vec![op]));
         assert_eq!(rejected, Response::Rejected(Rejection::Malformed { what: InvalidRequestPart::Audit }));

@@ -155,7 +155,7 @@ fn each_invalid_id_request_has_its_own_error() {
         assert!(matches!(last.take(1).await, Err(IdAllocationError::Exhausted { next: u64::MAX, count: 1 })));
         assert!(matches!(last.reserve(1, MINUTE).await, Err(IdAllocationError::Exhausted { .. })));
 
-        client.kv().put("\0ids\0order\0", "many").await.unwrap();
+        client.kv().put("\0ids\0next\0order\0", "many").await.unwrap();
         assert!(matches!(ids.take(1).await, Err(IdAllocationError::CorruptCounter { .. })));
         assert!(matches!(ids.reserve(1, MINUTE).await, Err(IdAllocationError::CorruptCounter { .. })));
         assert!(matches!(ids.stats().await, Err(IdAllocationError::CorruptCounter { .. })));
@@ -168,7 +168,7 @@ fn audit_finds_a_counter_that_was_set_back() {
         let client = cluster.client().await.unwrap();
         let ids = client.ids("order").start_at(100);
         ids.take(10).await.unwrap();
-        client.kv().put("\0ids\0order\0", "105").await.unwrap();
+        client.kv().put("\0ids\0next\0order\0", "105").await.unwrap();
         assert!(matches!(ids.stats().await, Err(IdAllocationError::AllocatedTwice { from: 105, .. })));
     });
 }

@@ -135,10 +135,10 @@ fn append_once_rejects_a_producer_that_wrote_a_transaction() {
 #[test]
 fn reserved_lock_names_are_rejected() {
     with_client(async |client| {
-        for name in ["cron", "consumer/g", "run/job/1", "migration/shop", "reboot/all", "streams/expiry"] {
+        for name in ["@group/g", "@example.billing/eu"] {
             assert_fails!(client.lock(name).acquire().await, LockError::ReservedName(_));
         }
-        client.lock("cron").allow_reserved_name().acquire().await.unwrap();
+        client.lock("@example.billing/eu").allow_reserved_name().acquire().await.unwrap();
     });
 }
 

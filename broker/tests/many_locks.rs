@@ -118,7 +118,7 @@ fn a_deposed_holder_of_many_locks_is_rejected_in_that_scope_only() {
             Some(&Rejection::FencingTokenRequired { scope, token: next.token(), is_held: true })
         );
         kv.put("70/key", "fresh").await.unwrap();
-        let notes = kv.all(RangeQuery::new(KeyRange::prefix("\0late\0"))).await.unwrap();
+        let notes = kv.all(RangeQuery::new(KeyRange::prefix("\0fence\0rejected-write\0"))).await.unwrap();
         assert_eq!(notes.page.items.len(), 1, "the other fencing tokens are not noted as superseded");
     });
 }

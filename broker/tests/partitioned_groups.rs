@@ -40,7 +40,7 @@ async fn share(client: &Client, member: &str, partitions: u32) -> Result<Partiti
 
 /// Revokes all leases of a member, as if they had expired. The member does not notice yet.
 async fn revoke_leases(client: &Client, member: &str) {
-    let locks = client.held_locks("consumer/bill").await.unwrap();
+    let locks = client.held_locks("@group/bill").await.unwrap();
     for (_, holder) in locks.iter().filter(|(_, holder)| holder.value == member) {
         client.revoke(holder.lease).await.unwrap();
     }

@@ -12,9 +12,9 @@ use crate::{
     core::Transaction,
     keys::kv::KvError,
     protocol::{
-        ACL_PREFIX, ADMINISTRATOR, AUDIT_PREFIX, AclRule, AuditEntry, Compare, CompareOp, KeyRange, Op,
-        RangeQuery,
+        ADMINISTRATOR, AclRule, AuditEntry, Compare, CompareOp, KeyRange, Op, RangeQuery, stored::kinds,
     },
+    stored::{DecodeError, StoredValue as _},
 };
 
 /// An error from changing the ACL of a client. Only after [`AclError::Kv`] may the ACL have changed.
@@ -34,7 +34,7 @@ pub enum AclError {
     /// The brokers would ignore or misread this rule.
     #[error(
         "`{}` is not a valid ACL rule: a quota must be at least 1, a name must not be empty or contain control \
-         characters, a key prefix must not contain a zero byte, and `cron` has no name",
+         characters, and a key prefix must not contain a zero byte",
         .0.to_string().escape_debug()
     )]
     InvalidRule(AclRule),
@@ -134,29 +134,30 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if the caller may not read the ACLs, or if the read times out.
+    /// Returns [`KvError::Read`] if the caller may not read the ACLs, or if the read times out, and
+    /// [`KvError::Decode`] if an entry cannot be decoded.
     pub async fn rules(&self) -> Result<BTreeMap<String, Vec<AclRule>>, KvError> {
-        let all = self.kv().all(RangeQuery::new(KeyRange::prefix(ACL_PREFIX)).keys_only()).await?;
+        let all = self.kv().all(RangeQuery::new(kinds::ACL_RULE.all()).keys_only()).await?;
         let mut rules = BTreeMap::<_, Vec<_>>::new();
         for item in &all.page.items {
-            if let Some((client, rule)) = AclRule::from_key(&item.key) {
-                rules.entry(client.to_owned()).or_default().push(rule);
-            }
+            let (client, rule) =
+                AclRule::from_key(&item.key).ok_or_else(|| DecodeError::malformed(&item.key))?;
+            rules.entry(client.to_owned()).or_default().push(rule);
         }
         Ok(rules)
     }
 
     /// Returns the newest `limit` entries of the audit log, oldest first. It records changes to ACLs, members and
-    /// schedules, and permanent deletions. The brokers keep the last
+    /// definitions, and permanent deletions. The brokers keep the last
     /// [`AUDIT_ENTRIES_MAX`](crate::protocol::AUDIT_ENTRIES_MAX) entries.
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if the caller may not read the audit log, or if the read times out.
+    /// Returns [`KvError::Read`] if the caller may not read the audit log, or if the read times out, and
+    /// [`KvError::Decode`] if an entry cannot be decoded.
     pub async fn audit(&self, limit: u32) -> Result<Vec<AuditEntry>, KvError> {
-        let newest = RangeQuery::new(KeyRange::prefix(AUDIT_PREFIX)).descending().limit(limit);
+        let newest = RangeQuery::new(kinds::AUDIT_ENTRY.all()).descending().limit(limit);
         let items = self.kv().all(newest).await?.page.items;
-        let values = items.iter().rev().filter_map(|item| item.value.as_ref());
-        Ok(values.filter_map(|value| AuditEntry::decode(value)).collect())
+        Ok(items.iter().rev().map(AuditEntry::decode).collect::<Result<_, _>>()?)
     }
 }

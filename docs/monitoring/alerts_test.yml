@@ -153,15 +153,18 @@ tests:
   - name: a capture stalls, lags and retains WAL
     interval: 1m
     input_series:
-      - { series: 'sequor_capture_heartbeat_age_seconds{job="sequor", capture="orders"}', values: "0+60x10" }
-      - { series: 'sequor_capture_lag_seconds{job="sequor", capture="orders"}', values: "0+60x10" }
-      - { series: 'sequor_capture_retained_wal_bytes{job="sequor", capture="orders"}', values: "0+800000000x10" }
+      - series: 'sequor_extension_heartbeat_age_seconds{extension="capture", job="sequor", name="orders"}'
+        values: "0+60x10"
+      - series: 'sequor_extension_value{extension="capture", gauge="lag_seconds", job="sequor", name="orders"}'
+        values: "0+60x10"
+      - series: 'sequor_extension_value{extension="capture", gauge="retained_wal_bytes", job="sequor", name="orders"}'
+        values: "0+800000000x10"
     alert_rule_test:
       - { eval_time: 4m, alertname: SequorCaptureStalled, exp_alerts: [] }
       - eval_time: 7m
         alertname: SequorCaptureStalled
         exp_alerts:
-          - exp_labels: { severity: critical, job: sequor, capture: orders }
+          - exp_labels: { severity: critical, job: sequor, name: orders }
             exp_annotations:
               summary: The capture orders is not reading, so WAL is filling its database's disk.
               description: >-
@@ -171,7 +174,7 @@ tests:
       - eval_time: 7m
         alertname: SequorCaptureLagging
         exp_alerts:
-          - exp_labels: { severity: warning, job: sequor, capture: orders }
+          - exp_labels: { severity: warning, job: sequor, name: orders }
             exp_annotations:
               summary: The capture orders is lagging behind its database.
               description: "`sequor capture list` shows whether it is catching up."
@@ -179,7 +182,7 @@ tests:
       - eval_time: 7m
         alertname: SequorCaptureWalRetention
         exp_alerts:
-          - exp_labels: { severity: warning, job: sequor, capture: orders }
+          - exp_labels: { severity: warning, job: sequor, name: orders }
             exp_annotations:
               summary: The database retains more than 4 GiB of WAL for the capture orders.
               description: "If the capture is not lagging, check pg_stat_activity for a long-running transaction."

@@ -39,7 +39,7 @@ const COMMANDS: [(&str, &[&str]); 21] = [
     ("job close", &["run", "close.toml", "--id", "1"]),
     ("job once/bills/*", &["once", "bills/7", "--", "true"]),
     ("reboot-lock fleet", &["reboot-lock", "take", "--fleet", "fleet"]),
-    ("cron", &["cron", "add", "nightly", "0 3 * * *", "--", "true"]),
+    ("cron nightly", &["cron", "add", "nightly", "0 3 * * *", "--", "true"]),
     ("read state", &["producer", "list"]),
     ("read state", &["access", "history"]),
     ("admin", &["trim", "--before", "0", "--yes"]),
@@ -106,6 +106,7 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
     for (args, code) in [
         (["revoke", "biling", "--all"], 3),
         (["revoke", "admin", "--all"], 2),
+        (["grant", "billing", "locks deploy"], 2),
         (["grant", "billing ", "read log"], 2),
         (["grant", "billing", "read keys:invoices/*"], 2),
         (["grant", "billing", "limit requests:10/s, limit requests:20/s"], 2),
@@ -157,8 +158,8 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
     let newest = String::from_utf8(cluster.ok(&["access", "history", "--limit", "2", "-o", "json"])).unwrap();
     let changes: Vec<_> =
         newest.lines().map(|line| line.split_once(r#","client":"#).expect("each has a client").1).collect();
-    let given = r#""admin","change":"rule given","target":"ops: admin","gateway":null}"#;
-    let taken = r#""ops","change":"rule taken","target":"billing: read log","gateway":null}"#;
+    let given = r#""admin","change":"rule granted","target":"ops: admin","impersonator":null}"#;
+    let taken = r#""ops","change":"rule revoked","target":"billing: read log","impersonator":null}"#;
     assert_eq!(changes, [given, taken]);
     let leader = cluster.leader();
     cluster.kill(leader);
@@ -167,7 +168,7 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
     assert!(all.ends_with(&newest), "{all}");
     let once = all
         .lines()
-        .filter(|line| line.ends_with(r#""target":"billing: write keys:invoices/","gateway":null}"#));
+        .filter(|line| line.ends_with(r#""target":"billing: write keys:invoices/","impersonator":null}"#));
     assert_eq!(once.count(), 1, "{all}");
     cluster.launch(leader);
     cluster.wait_until_converged();

@@ -402,11 +402,11 @@ fn invalid_lock_options_and_reserved_names_are_usage_errors() {
     assert_eq!(run(&cluster, &["lock", "l", "--fence", "keys:", "--", "true"]).0, 0, "`keys:` is explicit");
     // Internal lock names are reserved: a user who held such a lock would block the schedules, a job or another
     // feature.
-    for own in ["cron", "run/close-month/2026-12", "migration/shop", "consumer/bills", "streams/expiry"] {
+    for own in ["@job/close-month/2026-12", "@group/bills"] {
         for word in ["lock", "elect"] {
             let (code, _, stderr) = run(&cluster, &[word, own, "--", "true"]);
             assert!(
-                code == 2 && stderr.contains("Choose a name other than consumer/*, "),
+                code == 2 && stderr.contains("Choose a name that does not start with @"),
                 "{word} {own}: {stderr}"
             );
         }

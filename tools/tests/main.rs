@@ -19,6 +19,7 @@ mod consumer_groups;
 mod cron;
 mod dev_cluster;
 mod documented_limits;
+mod extension;
 mod full_disk;
 mod help;
 mod job_crashes;

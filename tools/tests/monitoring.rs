@@ -11,11 +11,8 @@ use std::{
     time::Instant,
 };
 
-use sequor_capture_state::CdcState;
-use sequor_client::{
-    Client, Config, Transaction,
-    protocol::{CdcProgress, Revision},
-};
+use sequor_capture_state::{CdcProgress, CdcState};
+use sequor_client::{Client, Config, Transaction, protocol::Revision};
 use serde_json::Value;
 
 use crate::{
@@ -24,7 +21,7 @@ use crate::{
 };
 
 /// Starts a cluster whose brokers serve the monitoring endpoints on free ports.
-fn monitored_cluster() -> Cluster {
+pub(crate) fn monitored_cluster() -> Cluster {
     launch_monitored(Cluster::create("127.0.0.1"))
 }
 
@@ -41,7 +38,7 @@ fn launch_monitored(mut cluster: Cluster) -> Cluster {
 }
 
 /// Returns the monitoring address of a broker, from its log.
-fn http(cluster: &Cluster, broker: usize) -> SocketAddr {
+pub(crate) fn http(cluster: &Cluster, broker: usize) -> SocketAddr {
     let log = cluster.path(&format!("made/broker-{}.log", broker + 1));
     wait_for("the address for monitors", || {
         let log = fs::read_to_string(&log).ok()?;
@@ -105,11 +102,15 @@ fn promtool(args: &[&str], input: &str) {
 /// Writes the state of a capture that stopped long ago.
 fn write_stale_capture(cluster: &Cluster) {
     let capture = CdcState { name: "orders".to_owned(), ..CdcState::default() };
-    let note = CdcProgress { at_s: 60, retained_kib: 2, ..CdcProgress::default() };
+    let progress = CdcProgress { at_ms: 60_000, retained_bytes: 2048, ..CdcProgress::default() };
+    let keys = capture.health_keys();
+    let report = Transaction::new().then(keys.put_report(&progress.report(&capture)));
+    let health = progress.put_ops(&keys).fold(report, Transaction::then);
+
     let config = Config::load(cluster.path("made/context.toml")).unwrap();
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let kv = Client::connect(&config).await.unwrap().kv();
-        kv.transact(capture.write(Revision(0), Some(note), Transaction::new())).await.unwrap();
+        kv.transact(capture.write(Revision(0), health)).await.unwrap();
     });
 }
 
@@ -143,7 +144,8 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
             value(page, "sequor_is_leader") == 1.0
                 && value(page, "sequor_ready") == 1.0
                 && page.contains("sequor_group_lag_records{group=\"g\",partition=\"\"} 3\n")
-                && page.contains("sequor_capture_retained_wal_bytes{capture=\"orders\"} 2048\n")
+                && page
+                    .contains("{extension=\"capture\",name=\"orders\",gauge=\"retained_wal_bytes\"} 2048\n")
                 && page.contains("sequor_topic_end_offset{topic=\"t\"} 3\n")
                 && page.contains("sequor_group_members{group=\"g\",partition=\"\"} 0\n")
                 && page.contains("sequor_request_duration_seconds_bucket{stream=\"requests\",le=\"10\"}")

@@ -14,9 +14,12 @@ use std::{borrow::Cow, ops::Range, sync::Arc};
 
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    AppendResponse, CAPTURE_PROGRESS_PREFIX, CdcProgress, GroupLag, KeyRange, LimitedResourceKind, Offset,
-    OffsetSpan, OpenSessionRequest, ProducerId, Rejection, ResolveResponse, ResourceUsage, Response,
-    Revision, Sequence, SessionPurpose, Token, TopicError, batch::Batch, limits::FENCES_MAX,
+    AppendResponse, GroupLag, KeyRange, LimitedResourceKind, Offset, OffsetSpan, OpenSessionRequest,
+    ProducerId, Rejection, ResolveResponse, ResourceUsage, Response, Revision, Sequence, SessionPurpose,
+    Token, TopicError,
+    batch::Batch,
+    limits::FENCES_MAX,
+    stored::{KeyKind, StoredValue},
 };
 use sequor_wal::Index;
 use thiserror::Error;
@@ -315,15 +318,16 @@ impl StateMachine {
         self.urgent_reclaim_until_ms = self.log_time_ms.saturating_add(URGENT_RECLAIM_MS);
     }
 
-    /// Returns the name and the last recorded status of each change data capture.
-    #[must_use]
-    pub fn captures(&self) -> Vec<(String, CdcProgress)> {
-        let all = self.kv.select(&KeyRange::prefix(CAPTURE_PROGRESS_PREFIX), self.kv.revision(), false);
-        all.filter_map(|(key, version)| {
-            let StoredValueRef::Inline(value) = version?.value else { return None };
-            CdcProgress::decode(&key, value).map(|(name, note)| (name.to_owned(), note))
+    /// Returns the first `limit` keys of a kind with their values. Omits values that are not in memory or not a `T`.
+    pub fn inline_values<T: StoredValue>(
+        &self,
+        kind: KeyKind,
+        limit: usize,
+    ) -> impl Iterator<Item = (bytes::Bytes, T)> {
+        self.kv.iter_live(kind).take(limit).filter_map(|(key, version)| {
+            let StoredValueRef::Inline(value) = version.value else { return None };
+            Some((key, T::from_bytes(value).ok()?))
         })
-        .collect()
     }
 
     /// Returns the live sessions.

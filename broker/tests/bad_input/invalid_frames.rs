@@ -105,8 +105,8 @@ fn rejected_hellos(cluster: &Cluster) -> Vec<(&'static str, Vec<u8>, Option<Reje
     vec![
         (
             "a newer protocol",
-            encoded(ClientHello { version_min: 2, version_max: 3, ..valid.clone() }),
-            Some(Rejection::Unsupported { what: ProtocolFeature::Version(3) }),
+            encoded(ClientHello { version_min: 3, version_max: 4, ..valid.clone() }),
+            Some(Rejection::Unsupported { what: ProtocolFeature::Version(4) }),
             closed(
                 HELLO,
                 "the client supports protocol versions 2 to 3, but this broker supports 1: upgrade the older side"

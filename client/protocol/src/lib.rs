@@ -8,9 +8,10 @@
 //! | `record.rs`, `batch.rs`, `compression.rs`, `stored_batch.rs` | records, batches, compression, stored batches |
 //! | `topic.rs` | topics: their names, retention and errors |
 //! | `kv.rs`, `fence_scope.rs` | keys, values and range queries; the scope of a fence |
-//! | `consumer_group_state.rs`, `record_filter_index.rs` | stored consumer group state; matching a batch against many filters |
-//! | `acl.rs`, `audit_log.rs` | ACL rules and quotas; the audit log |
-//! | `cdc_progress.rs`, `backup.rs` | the progress of change data capture; the backup file format |
+//! | `record_filter_index.rs` | matching a batch against many filters |
+//! | `stored/` | the layout of reserved keys, versioned values, and the values that the brokers read |
+//! | `acl/` | ACL rules and quotas |
+//! | `backup.rs` | the backup file format |
 //! | `relay.rs` | the request for a tunnel to a member, and its response |
 //! | `ids.rs` | integer and id types: offset, sequence number, epoch, fencing token, … |
 //! | `limits.rs`, `limited_resources.rs` | all limits, with their units; the resources that have cluster-wide limits |
@@ -18,13 +19,10 @@
 //! This crate does not depend on the client library, so a broker can use it alone.
 
 mod acl;
-mod audit_log;
 pub mod backup;
 pub mod batch;
 pub mod byte_array_serde;
-mod cdc_progress;
 mod compression;
-mod consumer_group_state;
 pub mod encoding;
 mod error;
 mod fence_scope;
@@ -46,16 +44,9 @@ mod timestamps;
 mod topic;
 
 pub use acl::{
-    ACL_PREFIX, ADMINISTRATOR, AclPermission, AclRule, NamePattern, ParseAclRuleError, QuotaKind,
-    ReservedKeyspace, TopicAccess,
+    ADMINISTRATOR, AclPermission, AclRule, NamePattern, ParseAclRuleError, QuotaKind, TopicAccess, any_kind,
 };
-pub use audit_log::{AUDIT_ENTRIES_MAX, AUDIT_PREFIX, AuditEntry};
-pub use cdc_progress::{CAPTURE_PROGRESS_PREFIX, CdcProgress};
 pub use compression::CompressionCodec;
-pub use consumer_group_state::{
-    BACKLOG_COUNT_PREFIX, ConsumerGroupState, GROUP_HEADER, GROUP_OFFSET_PREFIX, InitialBacklogCount,
-    ProcessedRecordCounts,
-};
 pub use error::*;
 pub use fence_scope::FenceScope;
 pub use host_name::parse_host_name_and_port;
@@ -65,5 +56,9 @@ pub use limited_resources::{LimitedResourceKind, ResourceUsage};
 pub use message::*;
 pub use ops::*;
 pub use record_filter_index::{FilterSet, MatchedRecordOffsets, entries_at_prefixes};
+pub use stored::{
+    AUDIT_ENTRIES_MAX, AuditEntry, ConsumerGroupState, GROUP_HEADER, InitialBacklogCount,
+    ProcessedRecordCounts,
+};
 pub use stored_batch::{BatchLocation, BatchPosition, StoredBatch, TopicPosition};
 pub use topic::{TopicErasure, TopicError, TopicInfo, TopicRetention, check_topic_name};

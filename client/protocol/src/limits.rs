@@ -72,7 +72,7 @@ pub const LEASE_KEYS_BYTES_MAX: usize = 256 << 10;
 pub const LEASES_MAX: usize = 200_000;
 /// Maximum number of lock holders and waiters.
 pub const LOCKS_MAX: usize = 100_000;
-/// Maximum number of slots of a semaphore or a reboot lock. The client enforces it.
+/// Maximum number of slots of a semaphore. The client enforces it.
 pub const LOCK_SLOTS_MAX: usize = 10_000;
 /// Maximum number of anonymous producer sessions. Each shell command that writes uses one for a few seconds.
 pub const WRITERS_MAX: usize = 50_000;

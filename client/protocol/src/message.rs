@@ -20,7 +20,8 @@ use super::{
 };
 
 /// The version of the protocol that this library speaks.
-pub const VERSION: u16 = 1;
+/// Version 1 had other reserved keys, and was never released.
+pub const VERSION: u16 = 2;
 
 /// ALPN protocol that a client offers.
 pub const ALPN_CLIENT: &[u8] = b"sequor-client/1";

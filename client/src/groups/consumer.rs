@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   the group's position and state   committed with the results in one transaction: see `group.rs`
-//!   lock consumer/GROUP              held by the active member; the other members wait for it
+//!   lock @group/GROUP                held by the active member; the other members wait for it
 //!   producer consumer/GROUP          appends the results
 //! ```
 //!
@@ -48,6 +48,7 @@ use crate::{
         tail::{NO_END, Tail},
         tail_record::TailRecord,
     },
+    stored::{StoredValue as _, groups::ApplicationState},
 };
 
 /// Maximum size of a commit in bytes. Leaves a margin for what the brokers add to a transaction.
@@ -531,7 +532,11 @@ impl Consumer {
         }
         let delete_ops = |record: &TailRecord| delete_dead_letter_ops(&self.group.name, record.offset);
         let mut ops: Vec<_> = self.retrying[..retried].iter().flat_map(delete_ops).collect();
-        ops.extend(self.next_state.clone().map(|state| Op::put(self.group.state_key(), state)));
+        ops.extend(
+            self.next_state
+                .clone()
+                .map(|state| Op::put(self.group.state_key(), ApplicationState(state).encode())),
+        );
         let mut group = self.advanced_to(position);
         if retried > 0 {
             group.consecutive_dead_letters = 0;

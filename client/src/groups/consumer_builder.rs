@@ -23,6 +23,7 @@ use crate::{
         Compare, CompareOp, ConsumerGroupState, FenceScope, GroupLag, KeyRange, Offset, Op, RecordFilter,
         check_topic_name,
     },
+    stored::{StoredValue as _, groups::ApplicationState, is_valid_name},
     warning::warn_visibly,
 };
 
@@ -210,7 +211,8 @@ impl ConsumerBuilder {
             self.warn_if_source_is_unknown().await;
         }
         loop {
-            let lock = self.lock(&group).fence(FenceScope::Producer(group.producer_name())).acquire().await?;
+            let lock =
+                self.lock(&group)?.fence(FenceScope::Producer(group.producer_name())).acquire().await?;
             let joined = tokio::select! {
                 biased;
                 // The lock was lost while joining, so another member may have made progress. Start over.
@@ -241,9 +243,12 @@ impl ConsumerBuilder {
         }
     }
 
-    /// Returns the builder for a group's lock.
-    pub(crate) fn lock(&self, group: &ConsumerGroupState) -> LockBuilder {
-        self.client.lock(group.producer_name()).allow_reserved_name().ttl(self.ttl).value(self.value.clone())
+    /// Returns the builder for a group's lock, unless the group's name is too long for its producer.
+    pub(crate) fn lock(&self, group: &ConsumerGroupState) -> Result<LockBuilder, ConsumerError> {
+        if !is_valid_name(&group.producer_name()) {
+            return Err(ConsumerError::InvalidName);
+        }
+        Ok(self.client.lock(group.lock_name()).allow_reserved_name().ttl(self.ttl).value(self.value.clone()))
     }
 
     /// Checks that the stored group is compatible with this builder's filter and with `partitions`.
@@ -334,7 +339,8 @@ impl ConsumerBuilder {
         // Skip ahead to the first offset at which the log can have a record for the group.
         let from = if is_new && !lag.is_exact { lag.first } else { lag.first_unprocessed.max(lag.first) };
         let tail = client.tail_filtered(from.max(lag.group.position), new.filter).await?;
-        let (membership, state) = (Membership::new(lock, revoked), state.and_then(|state| state.value));
+        let state = state.as_ref().map(ApplicationState::decode).transpose()?.map(|state| state.0);
+        let membership = Membership::new(lock, revoked);
         Consumer::start(client, membership, producer, tail, lag, state, self.takes_whole_transactions).await
     }
 }

@@ -6,7 +6,6 @@
 //! the group's position.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 use crate::{
     client::Client,
@@ -17,13 +16,17 @@ use crate::{
         batch::{Batch, BatchBuilder, BatchPushError},
     },
     records::tail_record::{RecordTopic, TailRecord},
-    reserved_keys::reserved_prefix,
+    stored::{
+        DecodeError, KeyKind, StoredValue as _,
+        groups::{DEAD_LETTER_OVERFLOW, DEAD_LETTER_RETRY, DeadLetterOverflow, StoredDeadLetter},
+        kinds::DEAD_LETTER,
+    },
 };
 
 /// Maximum number of bytes of the record that the main key holds.
 const MAIN_KEY_BYTES_MAX: usize = 512 << 10;
 /// The kinds of keys that a dead letter can have: main, overflow and retry marker.
-const DEAD_LETTER_KEY_KINDS: [&str; 3] = ["set-aside", "set-aside-rest", "retry"];
+const DEAD_LETTER_KEY_KINDS: [KeyKind; 3] = [DEAD_LETTER, DEAD_LETTER_OVERFLOW, DEAD_LETTER_RETRY];
 
 /// A record that a consumer group skipped because it could not process it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,23 +41,9 @@ pub struct DeadLetter {
     pub is_retry_pending: bool,
 }
 
-/// The value of a dead letter's main key.
-#[derive(Serialize, Deserialize)]
-struct StoredDeadLetter {
-    reason: String,
-    at_ms: i64,
-    producer: String,
-    /// The record's topic, topic offset and log offset.
-    topic: Option<(String, Offset, Offset)>,
-    /// The record encoded as a single-record batch, or the start of that batch.
-    batch: Bytes,
-    /// Whether the overflow key holds the rest of the batch.
-    has_rest: bool,
-}
-
 /// Returns the key of the given kind (one of [`DEAD_LETTER_KEY_KINDS`]) for the dead letter at `offset`.
-fn key(kind: &str, group: &str, offset: Offset) -> Bytes {
-    [&reserved_prefix(kind, group)[..], format!("{:020}", offset.0).as_bytes()].concat().into()
+fn key(kind: KeyKind, group: &str, offset: Offset) -> Bytes {
+    kind.subkey(group, format!("{:020}", offset.0))
 }
 
 fn offset(key: &[u8]) -> Option<Offset> {
@@ -64,14 +53,14 @@ fn offset(key: &[u8]) -> Option<Offset> {
 impl DeadLetter {
     /// Reads the dead letter whose main key is `item`. Returns `None` if it was deleted in the meantime.
     async fn read(kv: &Kv, group: &str, item: &KeyValue) -> Result<Option<Self>, KvError> {
-        let unreadable = || KvError::Unreadable { key: item.key.clone() };
-        let stored = postcard::from_bytes::<StoredDeadLetter>(item.value.as_deref().unwrap_or_default()).ok();
-        let (mut stored, offset) = stored.zip(offset(&item.key)).ok_or_else(unreadable)?;
-        if stored.has_rest {
-            let Some(rest) = kv.get(key("set-aside-rest", group, offset)).await? else { return Ok(None) };
-            stored.batch = [stored.batch, rest.value.unwrap_or_default()].concat().into();
+        let malformed = || KvError::from(DecodeError::malformed(&item.key));
+        let offset = offset(&item.key).ok_or_else(malformed)?;
+        let mut stored = StoredDeadLetter::decode(item)?;
+        if stored.has_overflow {
+            let Some(rest) = kv.get(key(DEAD_LETTER_OVERFLOW, group, offset)).await? else { return Ok(None) };
+            stored.batch = [stored.batch, DeadLetterOverflow::decode(&rest)?.0].concat().into();
         }
-        Self::from_stored(stored, offset).map(Some).ok_or_else(unreadable)
+        Self::from_stored(stored, offset).map(Some).ok_or_else(malformed)
     }
 
     fn from_stored(
@@ -97,25 +86,25 @@ impl DeadLetter {
         batch.push(&self.record.into())?;
         let mut batch = batch.seal(ProducerId(0), Epoch(0), sequence);
         let rest = batch.split_off(batch.len().min(MAIN_KEY_BYTES_MAX));
-        let has_rest = !rest.is_empty();
+        let has_overflow = !rest.is_empty();
         let stored = StoredDeadLetter {
             reason: self.reason,
             at_ms: self.at_ms,
             producer: producer.to_string(),
             topic,
             batch,
-            has_rest,
+            has_overflow,
         };
-        let stored = postcard::to_stdvec(&stored).expect("a dead letter serializes with postcard");
-        let retry = Op::delete(KeyRange::One(key("retry", group, offset)));
-        let rest = has_rest.then(|| Op::put(key("set-aside-rest", group, offset), rest));
-        Ok((rest, [Op::put(key("set-aside", group, offset), stored), retry]))
+        let retry = Op::delete(KeyRange::One(key(DEAD_LETTER_RETRY, group, offset)));
+        let rest = has_overflow
+            .then(|| Op::put(key(DEAD_LETTER_OVERFLOW, group, offset), DeadLetterOverflow(rest).encode()));
+        Ok((rest, [Op::put(key(DEAD_LETTER, group, offset), stored.encode()), retry]))
     }
 }
 
 /// Returns the range of a group's keys of one kind, starting at `offset`.
-fn keys_from(kind: &str, group: &str, offset: Offset) -> KeyRange {
-    KeyRange::between(key(kind, group, offset), [&reserved_prefix(kind, group)[..], b"~"].concat())
+fn keys_from(kind: KeyKind, group: &str, offset: Offset) -> KeyRange {
+    KeyRange::between(key(kind, group, offset), kind.subkey(group, "~"))
 }
 
 /// Returns the ops that delete a group's dead letters from `offset` on.
@@ -126,7 +115,7 @@ pub(crate) fn delete_dead_letters_from(group: &str, offset: Offset) -> [Op; 3] {
 /// Returns the op that deletes orphaned overflow keys: those at or after the group's position, where no dead letter can
 /// exist.
 pub(crate) fn delete_orphaned_overflow(group: &str, position: Offset) -> Op {
-    Op::delete(keys_from("set-aside-rest", group, position))
+    Op::delete(keys_from(DEAD_LETTER_OVERFLOW, group, position))
 }
 
 /// Returns the ops that delete one dead letter.
@@ -137,10 +126,10 @@ pub(crate) fn delete_dead_letter_ops(group: &str, offset: Offset) -> [Op; 3] {
 /// Returns the first dead letter at or after `from` that is queued for retry.
 pub(crate) async fn first_retry(kv: &Kv, group: &str, from: Offset) -> Result<Option<TailRecord>, KvError> {
     loop {
-        let first = RangeQuery::new(keys_from("retry", group, from)).limit(1);
+        let first = RangeQuery::new(keys_from(DEAD_LETTER_RETRY, group, from)).limit(1);
         let Some(first) = kv.range(first).await?.page.items.pop() else { return Ok(None) };
         let dead_letter = match offset(&first.key) {
-            Some(offset) => kv.get(key("set-aside", group, offset)).await?,
+            Some(offset) => kv.get(key(DEAD_LETTER, group, offset)).await?,
             None => None,
         };
         if let Some(item) = &dead_letter
@@ -160,15 +149,16 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
-    /// [`KvError::Unreadable`] if a dead letter cannot be decoded.
+    /// [`KvError::Decode`] if a dead letter cannot be decoded.
     pub async fn dead_letters(&self, group: &str, from: Offset) -> Result<Vec<DeadLetter>, KvError> {
         let kv = self.kv();
-        let retried = kv.all(RangeQuery::new(keys_from("retry", group, from)).keys_only()).await?.page.items;
+        let retried =
+            kv.all(RangeQuery::new(keys_from(DEAD_LETTER_RETRY, group, from)).keys_only()).await?.page.items;
         let is_retried = |record: &TailRecord| {
-            let key = key("retry", group, record.offset);
+            let key = key(DEAD_LETTER_RETRY, group, record.offset);
             retried.binary_search_by(|item| item.key.cmp(&key)).is_ok()
         };
-        let mut query = RangeQuery::new(keys_from("set-aside", group, from));
+        let mut query = RangeQuery::new(keys_from(DEAD_LETTER, group, from));
         loop {
             let page = kv.range(query.clone()).await?;
             let mut all = Vec::new();
@@ -194,9 +184,9 @@ impl Client {
     /// Returns a [`KvError`] if the write is rejected or times out, or if the client is closed. [`KvError::outcome`]
     /// reports whether the write may have been applied.
     pub async fn retry_dead_letter(&self, group: &str, offset: Offset) -> Result<bool, KvError> {
-        let exists = KeyRange::One(key("set-aside", group, offset));
+        let exists = KeyRange::One(key(DEAD_LETTER, group, offset));
         let exists = Compare::Version(exists, CompareOp::Greater, 0);
-        let retry = Transaction::new().when(exists).then(Op::put(key("retry", group, offset), ""));
+        let retry = Transaction::new().when(exists).then(Op::put(key(DEAD_LETTER_RETRY, group, offset), ""));
         Ok(self.kv().transact(retry).await?.failed_compare.is_none())
     }
 
@@ -207,7 +197,7 @@ impl Client {
     /// Returns a [`KvError`] if the write is rejected or times out, or if the client is closed. [`KvError::outcome`]
     /// reports whether the write may have been applied.
     pub async fn delete_dead_letter(&self, group: &str, offset: Offset) -> Result<bool, KvError> {
-        let exists = KeyRange::One(key("set-aside", group, offset));
+        let exists = KeyRange::One(key(DEAD_LETTER, group, offset));
         let exists = Compare::Version(exists, CompareOp::Greater, 0);
         let drop = delete_dead_letter_ops(group, offset)
             .into_iter()
@@ -230,6 +220,9 @@ mod tests {
         let (None, [Op::Put { value, .. }, _]) = letter.clone().into_ops("g").unwrap() else {
             panic!("expected a put")
         };
-        assert_eq!(DeadLetter::from_stored(postcard::from_bytes(&value).unwrap(), Offset(7)), Some(letter));
+        assert_eq!(
+            DeadLetter::from_stored(StoredDeadLetter::from_bytes(&value).unwrap(), Offset(7)),
+            Some(letter)
+        );
     }
 }

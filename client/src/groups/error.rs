@@ -11,6 +11,7 @@ use crate::{
     keys::kv::KvError,
     locks::lock::LockError,
     protocol::{GroupLag, Offset, RecordFilter, Rejection, batch::BatchPushError, limits::NAME_BYTES_MAX},
+    stored::DecodeError,
 };
 
 /// Maximum number of partitions of a group.
@@ -145,6 +146,12 @@ pub enum ConsumerError {
     /// A result record exceeds one of the limits for records. Nothing was written.
     #[error("a result record of the consumer group exceeds a record limit, so nothing was committed")]
     Record(#[from] BatchPushError),
+}
+
+impl From<DecodeError> for ConsumerError {
+    fn from(error: DecodeError) -> Self {
+        KvError::from(error).into()
+    }
 }
 
 impl From<LockError> for ConsumerError {

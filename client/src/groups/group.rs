@@ -1,13 +1,4 @@
-//! The keys that store a consumer group, and the operations that manage groups.
-//!
-//! ```text
-//!   \0position\0GROUP\0          -> ConsumerGroupState: mainly the offset of its first unprocessed record
-//!   \0state\0GROUP\0             -> the application state
-//!   \0counted\0GROUP\0           -> the number of its records that predate the brokers' lag counting
-//!   \0set-aside\0GROUP\0OFFSET   -> a dead letter
-//!   \0set-aside-rest\0GROUP\0OFFSET -> the overflow of a large dead letter
-//!   \0retry\0GROUP\0OFFSET       -> empty: marks a dead letter as queued for retry
-//! ```
+//! The operations that manage consumer groups.
 
 use std::num::NonZeroU32;
 
@@ -23,22 +14,18 @@ use crate::{
     keys::kv::KvError,
     locks::lock::LockError,
     protocol::{
-        Compare, CompareOp, ConsumerGroupState, FenceScope, GROUP_OFFSET_PREFIX, GroupLag, HashPartition,
-        KeyRange, KeyValue, LogBounds, Offset, Op, ProcessedRecordCounts, RangeQuery, RecordFilter,
-        Rejection, ReservedKeyspace, RetireRequest,
+        Compare, CompareOp, ConsumerGroupState, FenceScope, GroupLag, HashPartition, KeyRange, LogBounds,
+        Offset, Op, ProcessedRecordCounts, RangeQuery, RecordFilter, Rejection, RetireRequest, stored::kinds,
     },
     records::tail_record::TailRecord,
-    reserved_keys::reserved_prefix,
+    stored::{
+        StoredValue as _,
+        groups::{OWNED_KINDS, STATE},
+    },
 };
 
-/// Decodes a [`ConsumerGroupState`] from its key, and builds the compares and ops that update the stored group.
+/// Builds the compares and ops that update a stored group.
 pub(crate) trait GroupExt: Sized {
-    /// Decodes a stored group. An undecodable value is an error: treating the group as new would process every record
-    /// again.
-    fn decode(item: &KeyValue) -> Result<Self, KvError>;
-
-    fn encode(&self) -> Bytes;
-
     /// Returns this group moved to `position` at the time `moved_ms`, with its counters reset.
     fn reset_to(&self, position: Offset, moved_ms: i64) -> Self;
 
@@ -58,17 +45,6 @@ pub(crate) trait GroupExt: Sized {
 }
 
 impl GroupExt for ConsumerGroupState {
-    fn decode(item: &KeyValue) -> Result<Self, KvError> {
-        let group = postcard::from_bytes::<Self>(item.value.as_deref().unwrap_or_default()).ok();
-        group
-            .filter(|group| group.key() == item.key)
-            .ok_or_else(|| KvError::Unreadable { key: item.key.clone() })
-    }
-
-    fn encode(&self) -> Bytes {
-        postcard::to_stdvec(self).expect("a group serializes with postcard").into()
-    }
-
     fn reset_to(&self, position: Offset, moved_ms: i64) -> Self {
         Self {
             position,
@@ -91,7 +67,7 @@ impl GroupExt for ConsumerGroupState {
     }
 
     fn state_key(&self) -> Bytes {
-        reserved_prefix("state", &self.name)
+        STATE.key(&self.name)
     }
 
     fn partition(&self, number: u32, of: NonZeroU32) -> Self {
@@ -100,10 +76,7 @@ impl GroupExt for ConsumerGroupState {
     }
 
     fn delete_ops(&self) -> impl Iterator<Item = Op> {
-        ReservedKeyspace::Group
-            .kinds()
-            .iter()
-            .map(|kind| Op::delete(KeyRange::prefix(reserved_prefix(kind, &self.name))))
+        OWNED_KINDS.into_iter().map(|kind| Op::delete(kind.range(&self.name)))
     }
 }
 
@@ -113,7 +86,7 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
-    /// [`KvError::Unreadable`] if a stored group cannot be decoded.
+    /// [`KvError::Decode`] if a stored group cannot be decoded.
     pub async fn groups(&self) -> Result<Vec<ConsumerGroupState>, KvError> {
         self.groups_with_prefix("").await
     }
@@ -124,9 +97,9 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
-    /// [`KvError::Unreadable`] if a stored group cannot be decoded.
+    /// [`KvError::Decode`] if a stored group cannot be decoded.
     pub async fn partitions(&self, group: &str) -> Result<Vec<ConsumerGroupState>, KvError> {
-        let stored = self.kv().get(reserved_prefix("position", group)).await?;
+        let stored = self.kv().get(kinds::GROUP_OFFSET.key(group)).await?;
         let stored = stored.as_ref().map(ConsumerGroupState::decode).transpose()?;
         if stored.as_ref().is_none_or(|stored| stored.partitions.is_none()) {
             return Ok(stored.into_iter().collect());
@@ -139,7 +112,7 @@ impl Client {
 
     /// Returns the groups whose names start with a prefix. A partitioned group is represented by its partitions.
     pub(crate) async fn groups_with_prefix(&self, prefix: &str) -> Result<Vec<ConsumerGroupState>, KvError> {
-        let below = KeyRange::prefix([GROUP_OFFSET_PREFIX, prefix.as_bytes()].concat());
+        let below = kinds::GROUP_OFFSET.names_with_prefix(prefix);
         let all = self.kv().all(RangeQuery::new(below)).await?;
         let mut all = all.page.items.iter().map(ConsumerGroupState::decode).collect::<Result<Vec<_>, _>>()?;
         all.retain(|group| group.partitions.is_none());

@@ -13,15 +13,17 @@ use std::{collections::BTreeMap, ops::Range, time::Duration};
 use tokio::time::{Instant, timeout};
 
 use crate::{
+    RangeQuery,
     client::Client,
     core::Transaction,
     error::CallError,
     groups::{error::ConsumerError, group::GroupExt as _},
+    keys::kv::KvError,
     protocol::{
-        ConsumerGroupState, FilterSet, GROUP_OFFSET_PREFIX, GroupLag, InitialBacklogCount, KeyRange,
-        ListGroupsRequest, Offset, Op, RecordFilter,
+        ConsumerGroupState, FilterSet, GroupLag, InitialBacklogCount, KeyRange, ListGroupsRequest, Offset,
+        Op, RecordFilter, stored::kinds,
     },
-    reserved_keys::reserved_prefix,
+    stored::StoredValue as _,
 };
 
 /// Maximum time that computing the lag may delay a group that has records to process.
@@ -55,24 +57,22 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`CallError::TimedOut`] if the request times out, [`CallError::Rejected`] if a broker rejects it, and
-    /// [`CallError::Closed`] if the client is closed.
-    pub async fn lags(&self) -> Result<Vec<GroupLag>, CallError> {
-        self.lags_within(KeyRange::prefix(GROUP_OFFSET_PREFIX)).await
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
+    /// [`KvError::Decode`] if a stored group cannot be decoded.
+    pub async fn lags(&self) -> Result<Vec<GroupLag>, KvError> {
+        self.lags_within(kinds::GROUP_OFFSET.all()).await
     }
 
     /// Returns the lag of a group, or of each of its partitions. The result is empty if the group does not exist.
     ///
     /// # Errors
     ///
-    /// Returns [`CallError::TimedOut`] if the request times out, [`CallError::Rejected`] if a broker rejects it, and
-    /// [`CallError::Closed`] if the client is closed.
-    pub async fn lags_of(&self, group: &str) -> Result<Vec<GroupLag>, CallError> {
-        let mut all = self.lags_within(KeyRange::One(reserved_prefix("position", group))).await?;
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
+    /// [`KvError::Decode`] if a stored group cannot be decoded.
+    pub async fn lags_of(&self, group: &str) -> Result<Vec<GroupLag>, KvError> {
+        let mut all = self.lags_within(KeyRange::One(kinds::GROUP_OFFSET.key(group))).await?;
         if all.is_empty() {
-            all = self
-                .lags_within(KeyRange::prefix([GROUP_OFFSET_PREFIX, group.as_bytes(), b"/"].concat()))
-                .await?;
+            all = self.lags_within(kinds::GROUP_OFFSET.names_with_prefix(&format!("{group}/"))).await?;
             all.retain(|lag| lag.group.base_name() == group);
             all.sort_by_key(|lag| lag.group.filter.partition);
         }
@@ -81,7 +81,7 @@ impl Client {
 
     /// Returns the lag of one unpartitioned group or one partition. Fails with `Superseded` if it no longer exists.
     pub(crate) async fn lag(&self, group: &ConsumerGroupState) -> Result<GroupLag, ConsumerError> {
-        self.lags_within(KeyRange::One(group.key())).await?.pop().ok_or(ConsumerError::Superseded)
+        self.list_tracked_groups(KeyRange::One(group.key())).await?.pop().ok_or(ConsumerError::Superseded)
     }
 
     /// Returns the lag of the groups whose [keys](ConsumerGroupState::key) are in a range, sorted by name.
@@ -89,7 +89,19 @@ impl Client {
     /// # Errors
     ///
     /// Fails like [`Client::lags`]. The client needs the permission to read only these keys.
-    pub async fn lags_within(&self, mut keys: KeyRange) -> Result<Vec<GroupLag>, CallError> {
+    pub async fn lags_within(&self, keys: KeyRange) -> Result<Vec<GroupLag>, KvError> {
+        let kv = self.kv();
+        let (stored, lags) =
+            tokio::join!(kv.all(RangeQuery::new(keys.clone())), self.list_tracked_groups(keys));
+
+        // The brokers omit a group that they cannot decode, which must not look like a group without an offset.
+        for item in &stored?.page.items {
+            ConsumerGroupState::decode(item)?;
+        }
+        Ok(lags?)
+    }
+
+    async fn list_tracked_groups(&self, mut keys: KeyRange) -> Result<Vec<GroupLag>, CallError> {
         let mut all = Vec::new();
         loop {
             let page = self.call(ListGroupsRequest { keys: keys.clone() }).await?;
@@ -125,15 +137,9 @@ impl Client {
         for (lag, found) in lags.into_iter().zip(found).filter(|(_, found)| is_new || !found.is_trimmed) {
             let (records, open) =
                 (lag.group.processed.earlier + found.records, found.first_offset.unwrap_or(lag.since));
-            let counted = postcard::to_stdvec(&InitialBacklogCount {
-                reset_revision: lag.reset_revision,
-                records,
-                first_unprocessed: open,
-            });
-            let put = Op::put(
-                reserved_prefix("counted", &lag.group.name),
-                counted.expect("a count serializes with postcard"),
-            );
+            let backlog =
+                InitialBacklogCount { reset_revision: lag.reset_revision, records, first_unprocessed: open };
+            let put = Op::put(kinds::GROUP_BACKLOG.key(&lag.group.name), backlog.encode());
             counts.push((lag.group.exists(), put));
             let later = lag.records - (lag.since.0 - lag.group.position.0);
             (lag.records, lag.first_unprocessed, lag.is_exact) = (found.records + later, open, true);

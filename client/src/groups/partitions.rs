@@ -1,10 +1,10 @@
 //! Partitioned consumer groups, whose members divide the records by key hash.
 //!
 //! ```text
-//!   \0position\0GROUP\0       the number of partitions
-//!   \0position\0GROUP/0\0     a partition: a group of its own that consumes a subset of the records
-//!   lock consumer/GROUP       has one slot per partition. Each member holds a slot; extra members stand by
-//!   lock consumer/GROUP/0     held by the member that processes this partition
+//!   \0group\0offset\0GROUP\0     the number of partitions
+//!   \0group\0offset\0GROUP/0\0   a partition: a group of its own that consumes a subset of the records
+//!   lock @group/GROUP            has one slot per partition. Each member holds a slot; extra members stand by
+//!   lock @group/GROUP/0          held by the member that processes this partition
 //! ```
 //!
 //! Rebalancing needs no coordinator: each member counts the members, and acquires or releases partitions until it has
@@ -36,7 +36,7 @@ use crate::{
     protocol::{
         Compare, CompareOp, ConsumerGroupState, FenceScope, KeyRange, LogBounds, Offset, Op, WatchRequest,
     },
-    reserved_keys::reserved_prefix,
+    stored::{StoredValue as _, kinds},
 };
 
 /// How often [`PartitionedConsumer::next_before`] checks whether the other partitions have reached the end offset.
@@ -91,7 +91,7 @@ impl ConsumerBuilder {
         }
         let existed = before.is_some();
         let (member, created_at, members, locks) = loop {
-            let member = self.lock(&group).slots(partitions.get() as usize).acquire().await?;
+            let member = self.lock(&group)?.slots(partitions.get() as usize).acquire().await?;
             match self.start_partitioned(&group, partitions, existed).await {
                 Ok((created_at, members, locks)) => break (member, created_at, members, locks),
                 Err(error) if error.is_outage() => {}
@@ -124,15 +124,11 @@ impl ConsumerBuilder {
             self.client.count_lags(&mut self.client.lags_of(&group.name).await?, count_mode).await?;
         }
         let created_at = (count_mode == Some(LagCountMode::NewGroup)).then(Instant::now);
-        let watch = async |prefix| {
-            self.client.kv().watch(WatchRequest::new(KeyRange::prefix(prefix)).with_snapshot()).await
-        };
-        let members = watch(reserved_prefix("lock", &group.producer_name())).await?;
-        Ok((
-            created_at,
-            members,
-            watch([b"\0lock\0", group.producer_name().as_bytes(), b"/"].concat().into()).await?,
-        ))
+        let watch = async |keys| self.client.kv().watch(WatchRequest::new(keys).with_snapshot()).await;
+        let members = watch(kinds::LOCK_ENTRY.range(&group.lock_name())).await?;
+        let partition_locks =
+            watch(kinds::LOCK_ENTRY.names_with_prefix(&format!("{}/", group.lock_name()))).await?;
+        Ok((created_at, members, partition_locks))
     }
 
     /// Partitions the group unless it already has the requested layout. Returns how to count the records of the new
@@ -312,7 +308,7 @@ impl PartitionedConsumer {
     pub async fn next_before(&mut self, end: Offset) -> Result<Option<Consumer>, ConsumerError> {
         loop {
             let client = &self.builder.client;
-            let members = client.holders(&self.group.producer_name()).await?;
+            let members = client.holders(&self.group.lock_name()).await?;
             let rank = members.iter().position(|member| member.lease == self.membership_lock.lease().id());
             let rank = rank.ok_or(LockError::Lost)?;
             let (share, first) = fair_share(self.partition_count.get() as usize, members.len(), rank);
@@ -337,9 +333,9 @@ impl PartitionedConsumer {
             }
             if self.held.len() < share {
                 // Members start at different partitions, so they rarely compete for the same lock.
-                let taken = client.held_locks(&format!("{}/", self.group.producer_name())).await?;
+                let taken = client.held_locks(&format!("{}/", self.group.lock_name())).await?;
                 let is_free = |partition: &&&ConsumerGroupState| {
-                    taken.iter().all(|(name, _)| *name != partition.producer_name())
+                    taken.iter().all(|(name, _)| *name != partition.lock_name())
                 };
                 let (before, after) = unfinished.split_at(first.min(unfinished.len()));
                 for partition in after.iter().chain(before).filter(is_free) {
@@ -390,7 +386,7 @@ impl PartitionedConsumer {
             ..self.builder.clone()
         };
         let lock = builder
-            .lock(partition)
+            .lock(partition)?
             .fence(FenceScope::Producer(partition.producer_name()))
             .wait(Duration::ZERO);
         let lock = match lock.acquire().await {

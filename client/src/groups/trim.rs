@@ -111,7 +111,7 @@ impl Client {
             .into());
         }
         let mut cuts = Vec::new();
-        for lag in self.readable_lags().await? {
+        for lag in self.lags().await? {
             let cut = match &lag.group.filter.topic {
                 None => Some(before),
                 Some(topic) if lag.records > 0 => self.topic_cut(topic, before).await?,
@@ -164,11 +164,8 @@ impl Client {
             })
             .into());
         }
-        let lags = self
-            .readable_lags()
-            .await?
-            .into_iter()
-            .filter(|lag| lag.group.filter.topic.as_deref() == Some(name));
+        let lags =
+            self.lags().await?.into_iter().filter(|lag| lag.group.filter.topic.as_deref() == Some(name));
         let unprocessed = self.lagging_groups(lags.map(|lag| (lag, before)).collect()).await?;
         let before = match (policy, unprocessed.first()) {
             (UnprocessedPolicy::Reject, Some(_)) => return Err(ConsumerError::Unprocessed(unprocessed)),
@@ -203,13 +200,6 @@ impl Client {
             });
         }
         Ok(offsets.into_iter().min())
-    }
-
-    /// Returns the lag of all groups. Fails if a group is unreadable, because the list of lags omits it.
-    async fn readable_lags(&self) -> Result<Vec<GroupLag>, ConsumerError> {
-        let (readable, lags) = tokio::join!(self.groups(), self.lags());
-        readable?;
-        Ok(lags?)
     }
 
     /// Returns the unprocessed records of each group before the offset that comes with it, the lowest offset first.

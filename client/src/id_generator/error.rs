@@ -13,6 +13,7 @@ use crate::{
         Revision,
         limits::{NAME_BYTES_MAX, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN},
     },
+    stored::DecodeError,
 };
 
 /// The reason why ids could not be allocated or confirmed.
@@ -66,8 +67,8 @@ pub enum IdAllocationError {
     },
     /// A key that holds the generator's next id or its start value is not a number.
     #[error(
-        "the id generator's key {} is not a number: another program has overwritten it. Use another id generator, \
-         with a start value above all ids in use",
+        "the id generator's key {} is not a number: a newer version has written it, or another program has \
+         overwritten it. Upgrade, or use another id generator with a start value above all ids in use",
         .key.escape_ascii()
     )]
     CorruptCounter {
@@ -81,4 +82,10 @@ pub enum IdAllocationError {
     /// caller.
     #[error(transparent)]
     Kv(#[from] KvError),
+}
+
+impl From<DecodeError> for IdAllocationError {
+    fn from(error: DecodeError) -> Self {
+        KvError::from(error).into()
+    }
 }

@@ -30,7 +30,7 @@ use crate::{
     core::Transaction,
     keys::{backoff::CasBackoff, kv::Kv},
     protocol::Rejection,
-    reserved_keys::is_valid_name,
+    stored::is_valid_name,
 };
 
 /// Maximum number of ids in one allocation. It keeps a mistaken count from exhausting a generator.

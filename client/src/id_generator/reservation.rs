@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 use super::{
     IdAllocationError, IdGenerator,
-    stored_state::{GeneratorState, StoredReservation, UnconfirmedRange},
+    stored_state::{GeneratorState, UnconfirmedRange},
 };
 use crate::{
     client::REVOKE_TIMEOUT,
@@ -15,6 +15,10 @@ use crate::{
     protocol::{
         Compare, CompareOp, KeyRange, Op, ProducerId, Rejection,
         limits::{SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN},
+    },
+    stored::{
+        StoredValue as _,
+        ids::{RESERVATION, RESERVATION_LEASE, StoredReservation},
     },
 };
 
@@ -87,14 +91,14 @@ impl IdGenerator {
         claim: ProducerId,
     ) -> Result<Option<Range<u64>>, IdAllocationError> {
         let open = |start, end, lease| {
-            Op::put(self.range_key("open", start), StoredReservation { end, lease }.value())
+            Op::put(self.range_key(RESERVATION, start), StoredReservation { end, lease }.encode())
         };
         let GeneratorState { start, next, unconfirmed } = self.read_state().await?;
         let reusable = unconfirmed.iter().find_map(|open| Some((open, open.free_ids(start.value)?)));
         let (range, take) = match reusable {
             Some((UnconfirmedRange { range: whole, modified, .. }, free)) => {
                 let end = free.end.min(free.start.saturating_add(count));
-                let key = KeyRange::One(self.range_key("open", whole.start));
+                let key = KeyRange::One(self.range_key(RESERVATION, whole.start));
                 let unchanged = Transaction::new().when(Compare::Modified(key, CompareOp::Equal, *modified));
                 // The ids below the start value keep their key, because its deletion would count as a confirmation.
                 let rest =
@@ -108,7 +112,7 @@ impl IdGenerator {
                 (next.value..end, next.compare_and_set(Transaction::new(), end))
             }
         };
-        let marker = Op::put(self.range_key("kept", range.start), "").with_lease(claim);
+        let marker = Op::put(self.range_key(RESERVATION_LEASE, range.start), "").with_lease(claim);
         let take = take.then(open(range.start, range.end, claim)).then(marker);
         Ok(self.kv.transact(take).await?.failed_compare.is_none().then_some(range))
     }
@@ -125,7 +129,7 @@ impl IdGenerator {
         match self
             .finish_reservation(
                 reserved,
-                Op::delete(KeyRange::One(self.range_key("open", reserved.range.start))),
+                Op::delete(KeyRange::One(self.range_key(RESERVATION, reserved.range.start))),
             )
             .await
         {
@@ -140,8 +144,8 @@ impl IdGenerator {
         &self,
         IdReservation { range, claim }: &IdReservation,
     ) -> Result<bool, IdAllocationError> {
-        let own = StoredReservation { end: range.end, lease: *claim }.value();
-        let history = self.kv.history(self.range_key("open", range.start), None, 2).await?.page.items;
+        let own = StoredReservation { end: range.end, lease: *claim }.encode();
+        let history = self.kv.history(self.range_key(RESERVATION, range.start), None, 2).await?.page.items;
         Ok(matches!(&history[..], [deleted, last] if deleted.value.is_none() && last.value == Some(own)))
     }
 
@@ -156,7 +160,7 @@ impl IdGenerator {
         let free = StoredReservation { end: reserved.range.end, lease: ProducerId(0) };
         self.finish_reservation(
             reserved,
-            Op::put(self.range_key("open", reserved.range.start), free.value()),
+            Op::put(self.range_key(RESERVATION, reserved.range.start), free.encode()),
         )
         .await?;
         // The lease is no longer needed. If the revocation fails, the lease expires by itself.
@@ -170,9 +174,10 @@ impl IdGenerator {
         op: Op,
     ) -> Result<(), IdAllocationError> {
         self.check_name()?;
-        let own = StoredReservation { end: range.end, lease: *claim }.value();
-        let ours = Compare::Value(KeyRange::One(self.range_key("open", range.start)), CompareOp::Equal, own);
-        let delete_marker = Op::delete(KeyRange::One(self.range_key("kept", range.start)));
+        let own = StoredReservation { end: range.end, lease: *claim }.encode();
+        let ours =
+            Compare::Value(KeyRange::One(self.range_key(RESERVATION, range.start)), CompareOp::Equal, own);
+        let delete_marker = Op::delete(KeyRange::One(self.range_key(RESERVATION_LEASE, range.start)));
         let done = self.kv.transact(Transaction::new().when(ours).then(op).then(delete_marker)).await?;
         if done.failed_compare.is_none() { Ok(()) } else { Err(IdAllocationError::NotReserved) }
     }

@@ -395,7 +395,7 @@ impl Kv {
         let key = key.into();
         match self.transact(Transaction::new().then(Op::add(key.clone(), by))).await?.results[..] {
             [OpResult::Added { sum }] => Ok(sum),
-            _ => Err(KvError::Unreadable { key }),
+            _ => Err(DecodeError::malformed(&key).into()),
         }
     }
 

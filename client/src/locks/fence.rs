@@ -6,7 +6,7 @@ use crate::{
     error::CallError,
     locks::lock::LockError,
     protocol::{FenceScope, FenceStatus, ListFencesRequest, Op},
-    reserved_keys::reserved_prefix,
+    stored::locks::FENCE_REMOVAL,
 };
 
 impl Client {
@@ -40,9 +40,9 @@ impl Client {
         if first.first().is_none_or(|fence| fence.scope != scope) {
             return Ok(false);
         }
-        // A transaction that removes a fence must write a key. This key records the most recently removed fence.
-        let note = Op::put(reserved_prefix("unguarded", ""), scope.to_string());
-        self.kv().transact(Transaction::new().then(note).then(Op::Unfence(scope))).await?;
+        // A transaction that removes a fence must write a key.
+        let marker = Op::put(FENCE_REMOVAL.key("last"), "");
+        self.kv().transact(Transaction::new().then(marker).then(Op::Unfence(scope))).await?;
         Ok(true)
     }
 }

@@ -6,14 +6,13 @@ use bytes::Bytes;
 
 use crate::{
     client::Client,
-    error::TailError,
     keys::{
         kv::KvError,
         watch::{WatchEvent, Watcher},
     },
-    locks::lock::LockQueueEntry,
-    protocol::{KeyRange, Token, WatchRequest},
-    reserved_keys::reserved_prefix,
+    locks::lock::{LockError, LockQueueEntry},
+    protocol::{Token, WatchRequest},
+    stored::kinds::LOCK_ENTRY,
 };
 
 impl Client {
@@ -24,7 +23,7 @@ impl Client {
     /// Returns [`KvError::Read`] if the cluster does not respond in time, if the client is closed, or if it has reached
     /// its limit of open watches and tails.
     pub async fn observe(&self, lock: &str) -> Result<LockObserver, KvError> {
-        let watch = WatchRequest::new(KeyRange::prefix(reserved_prefix("lock", lock))).with_snapshot();
+        let watch = WatchRequest::new(LOCK_ENTRY.range(lock)).with_snapshot();
         Ok(LockObserver {
             watcher: self.kv().watch(watch).await?,
             entries: BTreeMap::new(),
@@ -48,16 +47,19 @@ impl LockObserver {
     ///
     /// # Errors
     ///
-    /// Returns [`TailError::Failed`] if a broker rejects the watch permanently, and [`TailError::Closed`] if the client
-    /// is closed. The observer is unusable afterwards.
-    pub async fn next(&mut self) -> Result<Option<LockQueueEntry>, TailError> {
+    /// Returns [`LockError::Watch`] if a broker rejects the watch permanently or the client is closed, and
+    /// [`LockError::Kv`] if an entry cannot be decoded. Later calls are then unreliable.
+    pub async fn next(&mut self) -> Result<Option<LockQueueEntry>, LockError> {
         loop {
             match self.watcher.recv().await? {
                 WatchEvent::Reset => self.entries.clear(),
-                WatchEvent::Changed(change) => match LockQueueEntry::decode(&change.current) {
-                    Some(entry) => _ = self.entries.insert(change.current.key, entry),
-                    None => _ = self.entries.remove(&change.current.key),
-                },
+                WatchEvent::Changed(change) if change.current.value.is_none() => {
+                    self.entries.remove(&change.current.key);
+                }
+                WatchEvent::Changed(change) => {
+                    let entry = LockQueueEntry::decode(&change.current)?;
+                    self.entries.insert(change.current.key, entry);
+                }
                 WatchEvent::Progress(_) => {
                     let holds = self.entries.values().filter(|entry| entry.token.is_some());
                     let holder = holds.min_by_key(|entry| entry.since).cloned();

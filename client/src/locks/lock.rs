@@ -5,7 +5,7 @@
 //! so each holder has a higher token than the previous one.
 //!
 //! ```text
-//!   \0lock\0NAME\0SLOTS LEASE -> StoredLockEntry   a queue entry; deleted when its lease ends
+//!   \0lock\0entry\0NAME\0SLOTS LEASE -> StoredLockEntry   a queue entry; deleted when its lease ends
 //! ```
 //!
 //! While a client waits, its key is attached to a separate, short *waiter lease*. A waiter that dies therefore does not
@@ -21,7 +21,6 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::time::timeout;
 
@@ -39,42 +38,32 @@ use crate::{
     },
     protocol::{
         Compare, CompareOp, FailedCompare, FenceScope, KeyRange, KeyValue, Offset, Op, OpResult, ProducerId,
-        RangeQuery, Rejection, ReservedKeyspace, Revision, SessionPurpose, Token, TxnResponse, WatchRequest,
+        RangeQuery, Rejection, Revision, SessionPurpose, Token, TxnResponse, WatchRequest,
         limits::{LOCK_SLOTS_MAX, NAME_BYTES_MAX},
     },
-    reserved_keys::{is_valid_name, reserved_prefix},
+    stored::{
+        DecodeError, Namespace, StoredValue as _, is_valid_name, kinds::LOCK_ENTRY, locks::StoredLockEntry,
+    },
 };
 
-/// The key prefix of all lock queues.
-pub(crate) const LOCK_QUEUE_PREFIX: &[u8] = b"\0lock\0";
 /// Default TTL of a lock.
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// Initial TTL of a waiter's lease, unless the lock's TTL is shorter. The TTL doubles each time the lease expires, so
 /// that waiters on an overloaded machine eventually keep their position in the queue.
 const WAITER_TTL: Duration = Duration::from_secs(3);
 
-/// The value of a key in a lock's queue.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct StoredLockEntry {
-    is_held: bool,
-    value: Bytes,
-}
-
-impl StoredLockEntry {
-    fn put_op(self, key: &Bytes, lease: ProducerId) -> Op {
-        let value = postcard::to_stdvec(&self).expect("a claim serializes with postcard");
-        Op::put(key.clone(), value).with_lease(lease)
-    }
+fn put_entry_op(key: &Bytes, entry: &StoredLockEntry, lease: ProducerId) -> Op {
+    Op::put(key.clone(), entry.encode()).with_lease(lease)
 }
 
 /// Returns the key of a lock's queue for the holder lease `lease`. Keys with the same number of slots share a prefix.
 pub(super) fn queue_key(name: &str, slots: usize, lease: ProducerId) -> Bytes {
-    [&reserved_prefix("lock", name), format!("{slots:08x}{:016x}", lease.0).as_bytes()].concat().into()
+    LOCK_ENTRY.subkey(name, format!("{slots:08x}{:016x}", lease.0))
 }
 
 /// Returns the operation that writes the queue entry of a holder.
 pub(super) fn held_entry_op(key: &Bytes, value: Bytes, lease: ProducerId) -> Op {
-    StoredLockEntry { is_held: true, value }.put_op(key, lease)
+    put_entry_op(key, &StoredLockEntry { is_held: true, value }, lease)
 }
 
 /// An entry in a lock's queue: a holder or a waiter.
@@ -91,16 +80,16 @@ pub struct LockQueueEntry {
 }
 
 impl LockQueueEntry {
-    pub(crate) fn decode(item: &KeyValue) -> Option<Self> {
-        let claim: StoredLockEntry = postcard::from_bytes(item.value.as_ref()?).ok()?;
-        let token = claim.is_held.then_some(Token(item.modified.0));
-        Some(Self { lease: item.lease?, value: claim.value, token, since: item.created })
+    pub(crate) fn decode(item: &KeyValue) -> Result<Self, DecodeError> {
+        let StoredLockEntry { is_held, value } = StoredLockEntry::decode(item)?;
+        let lease = item.lease.ok_or_else(|| DecodeError::malformed(&item.key))?;
+        Ok(Self { lease, value, token: is_held.then_some(Token(item.modified.0)), since: item.created })
     }
 
     /// Decodes a queue key into the lock's name and the entry.
-    pub(crate) fn decode_with_name(item: &KeyValue) -> Option<(String, Self)> {
-        let name = item.key.strip_prefix(LOCK_QUEUE_PREFIX)?.split(|byte| *byte == 0).next()?;
-        Some((String::from_utf8_lossy(name).into_owned(), Self::decode(item)?))
+    pub(crate) fn decode_with_name(item: &KeyValue) -> Result<(String, Self), DecodeError> {
+        let (name, _) = LOCK_ENTRY.parse(&item.key).ok_or_else(|| DecodeError::malformed(&item.key))?;
+        Ok((name.to_owned(), Self::decode(item)?))
     }
 }
 
@@ -130,11 +119,8 @@ pub enum LockError {
     /// The lock name is invalid.
     #[error("a lock name must have 1 to {NAME_BYTES_MAX} bytes and no control characters")]
     InvalidName,
-    /// One of sequor's own features uses the lock with this name. Holding it would block that feature.
-    #[error(
-        "the lock name {} is reserved for sequor. Choose a name other than {}",
-        .0.escape_debug(), reserved_names()
-    )]
+    /// The name starts with `@`, like the internal locks of features and extensions.
+    #[error("the lock name {} is reserved for sequor. Choose a name that does not start with @", .0.escape_debug())]
     ReservedName(String),
     /// The number of slots is 0, or exceeds [`LOCK_SLOTS_MAX`].
     #[error("the number of slots must be between 1 and {LOCK_SLOTS_MAX}")]
@@ -186,9 +172,10 @@ impl LockError {
     }
 }
 
-fn reserved_names() -> String {
-    let pattern = |name: &str| if name.ends_with('/') { format!("{name}*") } else { name.to_owned() };
-    ReservedKeyspace::reserved_locks().map(pattern).collect::<Vec<_>>().join(", ")
+impl From<DecodeError> for LockError {
+    fn from(error: DecodeError) -> Self {
+        KvError::from(error).into()
+    }
 }
 
 /// Checks the number of slots of a semaphore.
@@ -264,8 +251,8 @@ impl LockBuilder {
         self.fence(FenceScope::Prefix(Bytes::new()))
     }
 
-    /// Allows one of the [reserved names](ReservedKeyspace::reserved_locks). sequor's own features, such as consumer
-    /// groups and the cron scheduler, acquire their locks this way. Any other holder blocks that feature.
+    /// Allows a name that starts with `@`. Features and extensions acquire their [internal locks](Namespace::lock_name)
+    /// this way. Any other holder blocks the feature.
     pub fn allow_reserved_name(mut self) -> Self {
         self.allows_reserved_name = true;
         self
@@ -337,13 +324,11 @@ impl LockBuilder {
     }
 
     fn validate(&self) -> Result<(), LockError> {
-        if !self.allows_reserved_name && ReservedKeyspace::is_reserved_lock(&self.name) {
+        if !self.allows_reserved_name && self.name.starts_with('@') {
             return Err(LockError::ReservedName(self.name.clone()));
         }
-        // A feature appends the name of its group, fleet or other object to a reserved prefix. That name is not empty.
-        let is_bare_prefix =
-            self.name.ends_with('/') && ReservedKeyspace::reserved_locks().any(|prefix| prefix == self.name);
-        if !is_valid_name(&self.name) || is_bare_prefix {
+        let lacks_object_name = matches!(Namespace::parse_lock_name(&self.name), Some((_, "")));
+        if !is_valid_name(&self.name) || lacks_object_name {
             return Err(LockError::InvalidName);
         }
         check_slots(self.slots)?;
@@ -398,12 +383,12 @@ impl LockBuilder {
         waiter_ttl: Duration,
     ) -> Result<LockGrant, LockError> {
         let AcquireLeases { holder: hold, waiter } = leases;
-        let (queue, hold) = (reserved_prefix("lock", &self.name), &*hold);
+        let (queue, hold) = (LOCK_ENTRY.key(&self.name), &*hold);
         let key = queue_key(&self.name, self.slots, hold.id());
         let same_slots = key.slice(..queue.len() + 8);
         let (slots_at, queue) = (queue.len(), KeyRange::prefix(queue));
         let claim = |is_held, lease: &Lease| {
-            StoredLockEntry { is_held, value: self.value.clone() }.put_op(&key, lease.id())
+            put_entry_op(&key, &StoredLockEntry { is_held, value: self.value.clone() }, lease.id())
         };
         let grant = |done: TxnResponse| LockGrant::from_response(key.clone(), &done);
         let is_vacant = Compare::Version(queue.clone(), CompareOp::Equal, 0);
@@ -693,7 +678,7 @@ impl Drop for Lock {
 
 impl Client {
     /// Returns a builder for the lock with this name, which must have 1 to 255 bytes and no control characters, and
-    /// must not be one of [`ReservedKeyspace::reserved_locks`]. Call [`LockBuilder::acquire`] to acquire the lock.
+    /// must not start with `@`. Call [`LockBuilder::acquire`] to acquire the lock.
     pub fn lock(&self, name: impl Into<String>) -> LockBuilder {
         let (name, value) = (name.into(), Bytes::new());
         LockBuilder {
@@ -713,7 +698,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
+    /// [`KvError::Decode`] if an entry cannot be decoded.
     pub async fn lock_entries(&self, lock: &str) -> Result<Vec<LockQueueEntry>, KvError> {
         self.lock_entries_at(lock, None).await
     }
@@ -724,9 +710,10 @@ impl Client {
         lock: &str,
         at: Option<Revision>,
     ) -> Result<Vec<LockQueueEntry>, KvError> {
-        let query = RangeQuery { at, ..RangeQuery::new(KeyRange::prefix(reserved_prefix("lock", lock))) };
+        let query = RangeQuery { at, ..RangeQuery::new(LOCK_ENTRY.range(lock)) };
         let queue = self.kv().all(query).await?;
-        let mut all: Vec<_> = queue.page.items.iter().filter_map(LockQueueEntry::decode).collect();
+        let mut all: Vec<_> =
+            queue.page.items.iter().map(LockQueueEntry::decode).collect::<Result<_, _>>()?;
         all.sort_by_key(|entry| entry.since);
         Ok(all)
     }
@@ -735,7 +722,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
+    /// [`KvError::Decode`] if an entry cannot be decoded.
     pub async fn holders(&self, lock: &str) -> Result<Vec<LockQueueEntry>, KvError> {
         let mut all = self.lock_entries(lock).await?;
         all.retain(|entry| entry.token.is_some());
@@ -746,10 +734,13 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
+    /// [`KvError::Decode`] if an entry cannot be decoded.
     pub async fn held_locks(&self, prefix: &str) -> Result<Vec<(String, LockQueueEntry)>, KvError> {
-        let queues = KeyRange::prefix([LOCK_QUEUE_PREFIX, prefix.as_bytes()].concat());
-        let held = |item| LockQueueEntry::decode_with_name(item).filter(|(_, entry)| entry.token.is_some());
-        Ok(self.kv().all(RangeQuery::new(queues)).await?.page.items.iter().filter_map(held).collect())
+        let entries = self.kv().all(RangeQuery::new(LOCK_ENTRY.names_with_prefix(prefix))).await?.page.items;
+        let mut entries: Vec<_> =
+            entries.iter().map(LockQueueEntry::decode_with_name).collect::<Result<_, _>>()?;
+        entries.retain(|(_, entry)| entry.token.is_some());
+        Ok(entries)
     }
 }

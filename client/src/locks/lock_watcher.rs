@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use crate::{
     client::Client,
-    error::TailError,
     keys::{
         kv::KvError,
         watch::{WatchEvent, Watcher},
     },
-    locks::lock::{LOCK_QUEUE_PREFIX, LockQueueEntry},
-    protocol::{KeyChange, KeyRange, RangeQuery, WatchRequest},
+    locks::lock::{LockError, LockQueueEntry},
+    protocol::{KeyChange, RangeQuery, WatchRequest},
+    stored::{DecodeError, kinds::LOCK_ENTRY},
 };
 
 /// A change to a lock's queue.
@@ -38,17 +38,17 @@ pub enum LockChangeKind {
 }
 
 impl LockChange {
-    fn from_change(KeyChange { current: now, previous }: &KeyChange) -> Option<Self> {
+    fn from_change(KeyChange { current: now, previous }: &KeyChange) -> Result<Option<Self>, DecodeError> {
         let exists = now.value.is_some();
-        let (lock, entry) =
-            LockQueueEntry::decode_with_name(if exists { now } else { previous.as_ref()? })?;
+        let Some(item) = exists.then_some(now).or(previous.as_ref()) else { return Ok(None) };
+        let (lock, entry) = LockQueueEntry::decode_with_name(item)?;
         let kind = match (exists, entry.token.is_some()) {
             (true, false) => LockChangeKind::Enqueued,
             (true, true) => LockChangeKind::Acquired,
             (false, true) => LockChangeKind::Released,
             (false, false) => LockChangeKind::Cancelled,
         };
-        Some(Self { lock, entry, kind })
+        Ok(Some(Self { lock, entry, kind }))
     }
 }
 
@@ -66,15 +66,16 @@ impl LockWatcher {
     ///
     /// # Errors
     ///
-    /// Returns [`TailError::Failed`] if a broker rejects the watch permanently, and [`TailError::Closed`] if the client
-    /// is closed. The watcher is unusable afterwards.
-    pub async fn next(&mut self) -> Result<LockChange, TailError> {
+    /// Returns [`LockError::Watch`] if a broker rejects the watch permanently or the client is closed, and
+    /// [`LockError::Kv`] if an entry cannot be decoded. Later calls are then unreliable.
+    pub async fn next(&mut self) -> Result<LockChange, LockError> {
         loop {
             match self.watcher.recv().await? {
                 WatchEvent::Reset => self.is_in_snapshot = true,
                 WatchEvent::Progress(_) => self.is_in_snapshot = false,
                 WatchEvent::Changed(changed) => {
-                    if let Some(change) = LockChange::from_change(&changed).filter(|_| !self.is_in_snapshot) {
+                    if let Some(change) = LockChange::from_change(&changed)?.filter(|_| !self.is_in_snapshot)
+                    {
                         return Ok(change);
                     }
                 }
@@ -88,11 +89,13 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
+    /// [`KvError::Decode`] if an entry cannot be decoded.
     pub async fn locks(&self) -> Result<BTreeMap<String, Vec<LockQueueEntry>>, KvError> {
-        let queues = self.kv().all(RangeQuery::new(KeyRange::prefix(LOCK_QUEUE_PREFIX))).await?;
+        let queues = self.kv().all(RangeQuery::new(LOCK_ENTRY.all())).await?;
         let mut locks = BTreeMap::<_, Vec<_>>::new();
-        for (lock, entry) in queues.page.items.iter().filter_map(LockQueueEntry::decode_with_name) {
+        for item in &queues.page.items {
+            let (lock, entry) = LockQueueEntry::decode_with_name(item)?;
             locks.entry(lock).or_default().push(entry);
         }
         locks.values_mut().for_each(|entries| entries.sort_by_key(|entry| entry.since));
@@ -106,8 +109,7 @@ impl Client {
     /// Returns [`KvError::Read`] if the cluster does not respond in time, if the client is closed, or if it has reached
     /// its limit of open watches and tails. The watcher itself reports later rejections.
     pub async fn watch_locks(&self) -> Result<LockWatcher, KvError> {
-        let watcher =
-            self.kv().watch(WatchRequest::new(KeyRange::prefix(LOCK_QUEUE_PREFIX)).with_previous()).await?;
+        let watcher = self.kv().watch(WatchRequest::new(LOCK_ENTRY.all()).with_previous()).await?;
         Ok(LockWatcher { watcher, is_in_snapshot: false })
     }
 }

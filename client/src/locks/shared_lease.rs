@@ -26,7 +26,7 @@ use super::{
 use crate::{
     CallError, Client, Compare, CompareOp, KeyRange, Kv, KvError, Lease, LeaseValidity, Op, Transaction,
     protocol::{SessionPurpose, Token},
-    reserved_keys::{is_valid_name, reserved_prefix},
+    stored::{is_valid_name, kinds::LOCK_ENTRY},
 };
 
 /// A shared lease is revoked once no lock has been acquired with it for this long, and its last lock is released.
@@ -124,7 +124,7 @@ impl SharedLeaseLock {
         let number = format!("{:x}", shared.uses.fetch_add(1, Ordering::Relaxed));
         let key = Bytes::from([&queue_key(name, 1, shared.lease.id()), number.as_bytes()].concat());
         let txn = txn
-            .when(Compare::Version(KeyRange::prefix(reserved_prefix("lock", name)), CompareOp::Equal, 0))
+            .when(Compare::Version(LOCK_ENTRY.range(name), CompareOp::Equal, 0))
             .then(held_entry_op(&key, value, shared.lease.id()));
         let lock = Self { shared, key, token: Token(0), key_watch: None, undo: Some(undo) };
         // The task outlives a cancelled caller, so that the release follows the write. Closing the client waits for it.

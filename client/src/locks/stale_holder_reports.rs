@@ -1,16 +1,10 @@
 //! Reports of stale lock holders: clients that tried to write after losing their lock. The brokers reject such writes,
 //! and each report is kept for an hour.
 //!
-//! ```text
-//!   \0late\0TOKEN -> RejectedWriteReport        deleted when the session that wrote it expires
-//! ```
-//!
 //! The rejected client writes the report itself, once per fencing token.
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::{
@@ -20,22 +14,16 @@ use crate::{
     keys::kv::KvError,
     locks::lock::LockQueueEntry,
     network::driver_commands::DriverCommand,
-    protocol::{Compare, FenceScope, KeyRange, KeyValue, Op, RangeQuery, Rejection, Revision, Token},
+    protocol::{Compare, FenceScope, KeyValue, Op, RangeQuery, Rejection, Revision, Token},
+    stored::{
+        DecodeError, StoredValue as _,
+        locks::{REJECTED_WRITE, RejectedWriteReport},
+    },
 };
 
 /// How long the report of a stale lock holder is kept. A report is usable only while the key history still shows who
 /// held the lock: see [`Kv::set_retention`](crate::Kv::set_retention).
 const REPORT_TTL: Duration = Duration::from_secs(3600);
-const PREFIX: &[u8] = b"\0late\0";
-
-/// The stored report of a rejected write.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct RejectedWriteReport {
-    scope: FenceScope,
-    /// The fencing token that the write needed.
-    needed: Token,
-    at_ms: i64,
-}
 
 /// A former lock holder that still tried to write. Returned by [`Client::stale_holders`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,13 +42,15 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
+    /// [`KvError::Decode`] if an entry cannot be decoded.
     pub async fn stale_holders(&self, lock: &str) -> Result<Vec<StaleLockHolder>, KvError> {
-        let reports = self.kv().all(RangeQuery::new(KeyRange::prefix(PREFIX))).await?;
+        let reports = self.kv().all(RangeQuery::new(REJECTED_WRITE.all())).await?;
         let mut all = Vec::new();
-        for (token, RejectedWriteReport { scope, needed, at_ms }) in
-            reports.page.items.iter().filter_map(decode_report)
-        {
+        for report in &reports.page.items {
+            let token = stale_token(report).ok_or_else(|| DecodeError::malformed(&report.key))?;
+            let RejectedWriteReport { scope, needed, at_ms } = RejectedWriteReport::decode(report)?;
+
             // A client that does not know the scopes of a token may report it for any rejected write. Count the report
             // for this lock only if this lock also issued the token that the write needed.
             if self.holder_of_token(lock, needed).await?.is_some()
@@ -100,21 +90,20 @@ impl Client {
         let tokens =
             self.command(|reply| DriverCommand::GetTokens { scope, reply }).await.ok_or(CallError::Closed)?;
         for token in tokens.into_iter().filter(|token| *token <= attempt.needed) {
-            let key: Bytes = [PREFIX, format!("{:016x}", token.0).as_bytes()].concat().into();
+            let key = REJECTED_WRITE.key(&format!("{:016x}", token.0));
             if self.kv().get(key.clone()).await?.is_some() {
                 continue;
             }
             let session = self.session(REPORT_TTL).open().await?;
-            let value = postcard::to_stdvec(attempt).expect("an attempt serializes with postcard");
-            let report = Op::put(key.clone(), value).with_lease(session.initial_state().id);
+            let report = Op::put(key.clone(), attempt.encode()).with_lease(session.initial_state().id);
             session.transact(Transaction::new().when(Compare::absent(key)).then(report)).await?;
         }
         Ok(())
     }
 }
 
-fn decode_report(report: &KeyValue) -> Option<(Token, RejectedWriteReport)> {
-    let token = std::str::from_utf8(report.key.get(PREFIX.len()..)?).ok()?;
-    let attempt = postcard::from_bytes(report.value.as_ref()?).ok()?;
-    Some((Token(u64::from_str_radix(token, 16).ok()?), attempt))
+/// Parses the fencing token in the key of a report.
+fn stale_token(report: &KeyValue) -> Option<Token> {
+    let (digits, _) = REJECTED_WRITE.parse(&report.key)?;
+    u64::from_str_radix(digits, 16).ok().map(Token)
 }

@@ -14,7 +14,7 @@ pub struct GoldenSamples(Vec<Sample>);
 #[derive(Debug)]
 struct Sample {
     type_name: &'static str,
-    debug_text: String,
+    description: String,
     encoded: Bytes,
 }
 
@@ -25,11 +25,21 @@ impl GoldenSamples {
     ///
     /// Panics if the value does not survive encoding and decoding.
     #[must_use]
-    pub fn with<T: StoredValue + Debug>(mut self, value: &T) -> Self {
-        let encoded = value.encode();
-        assert_eq!(T::from_bytes(&encoded).map(|decoded| decoded.encode()), Ok(encoded.clone()), "{value:?}");
+    pub fn with<T: StoredValue + Debug>(self, value: &T) -> Self {
+        self.with_description(&format!("{value:?}"), value)
+    }
 
-        self.0.push(Sample { type_name: type_name::<T>(), debug_text: format!("{value:?}"), encoded });
+    /// Like [`with`](Self::with), for a value whose `Debug` output is not the same in each run.
+    #[must_use]
+    pub fn with_description<T: StoredValue>(mut self, description: &str, value: &T) -> Self {
+        let encoded = value.encode();
+        assert_eq!(
+            T::from_bytes(&encoded).map(|decoded| decoded.encode()),
+            Ok(encoded.clone()),
+            "{description}"
+        );
+
+        self.0.push(Sample { type_name: type_name::<T>(), description: description.to_owned(), encoded });
         self
     }
 
@@ -80,6 +90,6 @@ impl Sample {
 
     fn to_text(&self) -> String {
         let hex: Vec<_> = self.encoded.iter().map(|byte| format!("{byte:02x}")).collect();
-        format!("{}\n{}\n", self.debug_text, hex.join(" "))
+        format!("{}\n{}\n", self.description, hex.join(" "))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sequor_capture_state::{CdcState, CdcStatus};
+use sequor_capture_state::{CdcState, CdcStatus, NAMESPACE};
 use sequor_cli_common::{
     connection::{self, with_client},
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
@@ -134,15 +134,16 @@ pub(super) async fn list(args: ListArgs, global: &GlobalArgs) -> Result<(), CliE
         let (mut output, mut problems) = (BufferedStdout::new(), Vec::new());
         let mut table = Table::new(["name", "database", "source", "runner", "position", "last read", "lag", "unread \
             WAL", "retained WAL"]);
-        for CdcStatus { capture, heartbeat: noted, heartbeat_age_s: silent_s, runner } in &statuses {
+        for CdcStatus { capture, heartbeat, heartbeat_age_s: silent_s, runner } in &statuses {
             let position = capture.position.as_ref().map(|position| Lsn(position.end).to_string());
-            let (unread, retained) = (u64::from(noted.lag_kib) << 10, u64::from(noted.retained_kib) << 10);
-            let (read_at, gap) = (format_timestamp(i64::from(noted.at_s) * 1000), capture.gap.as_ref().map(|gap| &gap.description));
+            let (unread, retained) = (heartbeat.lag_bytes, heartbeat.retained_bytes);
+            let (read_at, gap) = (format_timestamp(heartbeat.at_ms), capture.gap.as_ref().map(|gap| &gap.description));
             if args.output == OutputFormat::Json {
                 output.push_json(&json!({
                     "name": capture.name, "database": capture.database, "source": capture.to_flags(),
                     "slot": capture.slot, "publication": capture.publication, "runner": runner, "position": position,
-                    "last_read": read_at, "heartbeat_age_seconds": silent_s, "lag_seconds": noted.lag_s, "lag_bytes": unread,
+                    "last_read": read_at, "heartbeat_age_seconds": silent_s,
+                    "lag_seconds": heartbeat.lag_s, "lag_bytes": unread,
                     "retained_wal_bytes": retained, "last_error": capture.last_error, "stopped": gap,
                     "warnings": capture.warnings,
                 }));
@@ -160,7 +161,7 @@ pub(super) async fn list(args: ListArgs, global: &GlobalArgs) -> Result<(), CliE
                 runner.clone().unwrap_or_else(|| "none".to_owned()),
                 position.unwrap_or_default(),
                 format!("{} ago", humantime::format_duration(Duration::from_secs(*silent_s))),
-                format!("{more}{} s", noted.lag_s),
+                format!("{more}{} s", heartbeat.lag_s),
                 format!("{more}{}", bytes(unread)),
                 format!("{more}{}", bytes(retained)),
             ];
@@ -184,7 +185,7 @@ pub(super) async fn delete(args: DeleteArgs, global: &GlobalArgs) -> Result<(), 
     let database = database.map(|database| DatabaseArgs { database, password_file }.database());
     with_client(global, async |client| {
         let lock = match client
-            .lock(CdcState::resource_name(&name))
+            .lock(NAMESPACE.lock_name(&name))
             .allow_reserved_name()
             .value(connection::process_name())
             .wait(Duration::ZERO)

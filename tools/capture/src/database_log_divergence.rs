@@ -186,7 +186,7 @@ impl ReplayDeduplicator {
     /// Finds the capture's changes that commit at or after the LSN `from`.
     async fn read_log(&mut self, client: &Client, capture: &CdcState, from: u64) -> Result<(), CliError> {
         let log = client.end().await?;
-        let producer = Some(CdcState::resource_name(&capture.name));
+        let producer = Some(CdcState::producer_name(&capture.name));
         let filter = RecordFilter { producer, ..RecordFilter::default() };
         let mut tail = client.tail_filtered(log.first, filter.clone()).await?;
         while let Some(found) = tail.next_before(log.end).await? {

@@ -371,11 +371,6 @@ async fn take_over_slot(sql: &mut Connection, slot: &str, application_name: &str
     Err(CliExitCode::Unreachable.because(format!("the replication slot {slot} is still in use")))
 }
 
-/// Returns the time that the brokers agree on, as Unix time in seconds.
-async fn now_s(client: &Client) -> Result<u32, CliError> {
-    Ok(u32::try_from(client.time_ms().await? / 1000).unwrap_or(u32::MAX))
-}
-
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory as _;

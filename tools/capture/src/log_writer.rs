@@ -6,16 +6,17 @@
 
 use std::{collections::BTreeMap, future::pending, mem, slice, sync::Arc};
 
-use sequor_capture_state::{CdcState, CdcTable, SourceWalPosition};
+use sequor_capture_state::{CdcProgress, CdcState, CdcTable, SourceWalPosition};
 use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot};
 use sequor_client::{
     AppendError, Lock, Op, Producer, Record, Transaction,
     protocol::{
-        CdcProgress, Revision, TxnResponse,
+        Revision, TxnResponse,
         batch::HEADER_BYTES,
         limits::{HEADERS_MAX, KEY_BYTES_MAX, KV_BYTES_MAX, TRANSACTION_BATCHES_MAX},
         stored_batch::TOPIC_PREFIX_BYTES,
     },
+    stored::health::HealthReport,
 };
 use tokio::task::JoinHandle;
 
@@ -36,6 +37,9 @@ pub(super) struct CaptureWriter<'a> {
     pub(super) capture: CdcState,
     /// A heartbeat to write with the next transaction.
     pub(super) heartbeat: Option<CdcProgress>,
+    /// The last heartbeat and the last health report that were sent.
+    sent_heartbeat: CdcProgress,
+    sent_report: Option<HealthReport>,
     /// The LSN up to which the replication stream has been read. `sent_lsn` and `durable_lsn` trail it: up to those
     /// LSNs, records have been sent to the brokers, and committed to the log. The slot may advance to `durable_lsn`.
     ///
@@ -93,6 +97,8 @@ impl<'a> CaptureWriter<'a> {
         Self {
             capture,
             heartbeat: None,
+            sent_heartbeat: CdcProgress::default(),
+            sent_report: None,
             read_lsn: 0,
             sent_lsn: 0,
             durable_lsn: 0,
@@ -198,10 +204,28 @@ impl<'a> CaptureWriter<'a> {
         let buffered = mem::replace(&mut self.buffered, self.lock.transaction());
         let buffered = mem::take(&mut self.table_writes).into_values().fold(buffered, Transaction::then);
         (self.table_bytes, self.topic_changes) = (0, 0);
-        let transaction = self.capture.write(self.revision, self.heartbeat.take(), buffered);
+        let buffered = self.take_health_ops().into_iter().fold(buffered, Transaction::then);
+        let transaction = self.capture.write(self.revision, buffered);
         let producer = Arc::clone(&self.producer);
         self.sent_lsn = self.read_lsn;
         self.in_flight = Some(tokio::spawn(async move { producer.transact(transaction).await }));
+    }
+
+    /// Returns the ops that store the pending heartbeat, and the health report if it has changed.
+    fn take_health_ops(&mut self) -> Vec<Op> {
+        let keys = self.capture.health_keys();
+        let mut ops = Vec::new();
+        if let Some(heartbeat) = self.heartbeat.take() {
+            ops.extend(heartbeat.put_ops(&keys));
+            self.sent_heartbeat = heartbeat;
+        }
+
+        let report = self.sent_heartbeat.report(&self.capture);
+        if self.sent_report.as_ref() != Some(&report) {
+            ops.push(keys.put_report(&report));
+            self.sent_report = Some(report);
+        }
+        ops
     }
 
     /// Waits until the in-flight transaction is committed, or forever if there is none. Cancel safe.

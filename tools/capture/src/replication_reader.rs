@@ -11,13 +11,14 @@
 
 use std::{collections::HashMap, io::ErrorKind, time::Duration};
 
-use sequor_capture_state::{CdcGap, CdcSchema, CdcSource, CdcTable, LastCapturedTransaction};
+use sequor_capture_state::{CdcGap, CdcProgress, CdcSchema, CdcSource, CdcTable, LastCapturedTransaction};
+use sequor_cli_common::exit_codes::CliError;
 use sequor_cli_common::{
     exit_codes::{CliExitCode, ErrorContext as _, HasExitCode as _},
     process_lifecycle::print_progress,
     terminal::humanize::format_timestamp,
 };
-use sequor_client::{Client, Record, protocol::CdcProgress};
+use sequor_client::{Client, Record};
 use tokio::{
     task::yield_now,
     time::{Instant, sleep_until},
@@ -29,7 +30,6 @@ use super::{
     database_log_divergence::{self, ReplayDeduplicator},
     database_setup::{CaptureConfig, ReplicationSlot, ensure_server_ready, server_issues},
     log_writer::{CaptureWriter, exceeded_limit},
-    now_s,
     pgoutput::{self, Lsn, RowChange, StreamMessage},
     record_mapping::{MappingError, with_change_headers},
     table_tracker::TableTracker,
@@ -534,12 +534,11 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         if behind_since.is_none() {
             (self.lag_marker, self.send_delay) = (Some((end, Instant::now())), Duration::ZERO);
         }
-        let saturate = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         self.writer.heartbeat = Some(CdcProgress {
-            at_s: now_s(self.client).await?,
-            lag_s: saturate(lag.as_secs()),
-            lag_kib: saturate(end.saturating_sub(read) >> 10),
-            retained_kib: saturate(end.saturating_sub(slot.restart_lsn) >> 10),
+            at_ms: self.client.time_ms().await.map_err(CliError::from)?,
+            lag_s: lag.as_secs(),
+            lag_bytes: end.saturating_sub(read),
+            retained_bytes: end.saturating_sub(slot.restart_lsn),
         });
         self.writer.capture.last_error = None;
         self.next_heartbeat = Instant::now() + HEARTBEAT_INTERVAL;

@@ -12,7 +12,9 @@ use std::{
     time::Duration,
 };
 
-use sequor_capture_state::{BackfillProgress, CdcGap, CdcSource, CdcState, CdcTable, SourceWalPosition};
+use sequor_capture_state::{
+    BackfillProgress, CdcGap, CdcProgress, CdcSource, CdcState, CdcTable, NAMESPACE, SourceWalPosition,
+};
 use sequor_cli_common::{
     connection::{self, with_client},
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
@@ -20,10 +22,7 @@ use sequor_cli_common::{
     process_lifecycle::print_progress,
     signals::ShutdownSignalListener,
 };
-use sequor_client::{
-    Client, Lock, Record,
-    protocol::{CdcProgress, Revision},
-};
+use sequor_client::{Client, Lock, Record, protocol::Revision};
 use sequor_postgres::quote_literal;
 use tokio::time::{sleep, timeout};
 
@@ -38,7 +37,7 @@ use super::{
         server_issues,
     },
     log_writer::CaptureWriter,
-    now_s, parse_capture_name,
+    parse_capture_name,
     pgoutput::Lsn,
     record_mapping::RecordMapping,
     replication_reader::ReplicationReader,
@@ -195,11 +194,11 @@ impl CaptureRunner<'_> {
     }
 
     async fn acquire_lock(&mut self, ttl: Duration) -> Result<Lock, CliError> {
-        let (client, resource_name) = (self.client, CdcState::resource_name(self.name));
+        let (client, lock_name) = (self.client, NAMESPACE.lock_name(self.name));
         loop {
             let mut acquire = Box::pin(
                 client
-                    .lock(&resource_name)
+                    .lock(&lock_name)
                     .allow_reserved_name()
                     .ttl(ttl)
                     .value(connection::process_name())
@@ -209,8 +208,7 @@ impl CaptureRunner<'_> {
                 Ok(result) => result,
                 Err(_) => {
                     let report_holder = async {
-                        if let Some(holder) = client.holders(&resource_name).await.unwrap_or_default().first()
-                        {
+                        if let Some(holder) = client.holders(&lock_name).await.unwrap_or_default().first() {
                             self.report_once(format!(
                                 "waiting to take over from {}. If that process is dead, its lock expires within \
                                  its --ttl",
@@ -237,7 +235,7 @@ impl CaptureRunner<'_> {
         let retry_if_transient =
             |failure| if is_transient(&failure) { Ok(Some(failure)) } else { Err(failure) };
         let opened = async {
-            let producer = self.client.producer(CdcState::resource_name(self.name)).open().await?;
+            let producer = self.client.producer(CdcState::producer_name(self.name)).open().await?;
             let tables = CdcTable::read_all(self.client, self.name).await?;
             Ok::<_, CliError>((producer, CdcState::read(self.client, self.name).await?, tables))
         };
@@ -251,7 +249,7 @@ impl CaptureRunner<'_> {
                 let mut writer = CaptureWriter::new(lock, producer, (capture, Revision(0)), tables);
                 // Store the capture before creating its slot, so that the slot can never be orphaned.
                 writer.heartbeat =
-                    Some(CdcProgress { at_s: now_s(self.client).await?, ..CdcProgress::default() });
+                    Some(CdcProgress { at_ms: self.client.time_ms().await?, ..CdcProgress::default() });
                 writer
             }
         };
@@ -425,7 +423,7 @@ impl CaptureRunner<'_> {
             "capturing {} from {}. `sequor tail -f --producer {}` prints the records",
             config.source,
             self.database.display_name,
-            CdcState::resource_name(self.name)
+            CdcState::producer_name(self.name)
         ));
         if reader.writer.capture.backfill != BackfillProgress::Done {
             return backfill::append(&mut reader).await;

@@ -335,7 +335,9 @@ fn idle_capture_neither_retains_wal_nor_blocks_server_shutdown() {
         shop.sql("CREATE TABLE other AS SELECT generate_series(1, 100000); SELECT pg_current_wal_lsn()");
     let is_free = format!("CHECKPOINT; SELECT restart_lsn >= '{end}' FROM pg_replication_slots");
     wait_for("the WAL to be released", || (shop.sql(&is_free) == "t").then_some(()));
-    wait_for("a heartbeat that reports it", || (shop.status().heartbeat.retained_kib < 1000).then_some(()));
+    wait_for("a heartbeat that reports it", || {
+        (shop.status().heartbeat.retained_bytes < 1000 << 10).then_some(())
+    });
     for (id, signal) in [(1, Signal::INT), (2, Signal::QUIT)] {
         shop.sql(&format!("INSERT INTO orders VALUES ({id}); INSERT INTO other VALUES (0)"));
         shop.stop(signal);

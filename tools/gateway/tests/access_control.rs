@@ -88,7 +88,7 @@ async fn each_request_requires_its_own_acl_rule() {
     let (status, error_text) = send(shop, ("GET", "log", ""), 0).await;
     assert_eq!(status, 424, "{error_text}");
     assert!(error_text.contains("sequor access grant gateway 'impersonate shop'"), "{error_text}");
-    admin.allow("gateway", &rules("impersonate *, write keys:streams/, lock streams/*")).await.unwrap();
+    admin.allow("gateway", &rules("impersonate *, gateway *")).await.unwrap();
 
     for (number, (method, path, body, required, insufficient)) in (0..).zip(REQUESTS) {
         let case = (method, path, body);

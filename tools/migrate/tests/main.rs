@@ -18,7 +18,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use sequor_broker::testing::Cluster;
-use sequor_client::{Client, reserved_keys::reserved_prefix};
+use sequor_client::Client;
 use sequor_test_support::{
     combined_output,
     databases::{Databases, NOBODY, find},
@@ -428,7 +428,7 @@ fn database_of_another_cluster_is_taken_over_only_with_the_flag() {
 
     // Set up a third cluster as a restore of the second, which still runs. The third takes over the database without
     // `--from-another-cluster`.
-    let key = [&reserved_prefix("migration", "shop")[..], b"cluster"].concat();
+    let key = sequor_migrate_state::NAMESPACE.kind("clusters").key("shop");
     let mut restored = env.runtime.block_on(Cluster::start(1)).unwrap();
     let known =
         env.runtime.block_on(async { env.client().await.kv().get(key.clone()).await.unwrap().unwrap() });

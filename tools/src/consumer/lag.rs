@@ -182,11 +182,14 @@ pub(super) async fn list(client: &Client, format: OutputFormat) -> Result<(), Cl
         }
         return output.flush().await;
     }
-    let holders: BTreeMap<_, _> = client.held_locks("consumer/").await?.into_iter().collect();
+    let holders: BTreeMap<_, _> = client
+        .held_locks(&sequor_client::stored::Namespace::GROUP.lock_name(""))
+        .await?
+        .into_iter()
+        .collect();
     let mut table = Table::new(["group", "position", "lag", "dead letters", "last commit", "active member"]);
     for status in &all {
-        let (row, holder) =
-            (GroupLagJson::new(client, status), holders.get(&status.lag.group.producer_name()));
+        let (row, holder) = (GroupLagJson::new(client, status), holders.get(&status.lag.group.lock_name()));
         let member = holder.map(|holder| sanitize(&String::from_utf8_lossy(&holder.value)));
         let has_kafka_member = status.lag.members > 0 && super::is_kafka_group(&status.lag.group);
         let member = member.or_else(|| has_kafka_member.then(|| "a Kafka consumer".to_owned()));

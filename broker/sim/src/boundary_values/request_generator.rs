@@ -3,11 +3,12 @@
 use bytes::Bytes;
 use sequor_client::core::Transaction;
 use sequor_protocol::{
-    AnnotateRequest, Epoch, GROUP_OFFSET_PREFIX, GetStatusRequest, IdempotencyKey, Instance,
-    KeepAliveRequest, KeyRange, ListFencesRequest, ListGroupsRequest, ListLeasesRequest,
-    ListProducersRequest, NOTE_BYTES_MAX, Op, OpenProducerRequest, OpenSessionRequest, ProducerId,
-    RangeRequest, Request, Response, Revision, RevokeRequest, SessionPurpose,
+    AnnotateRequest, Epoch, GetStatusRequest, IdempotencyKey, Instance, KeepAliveRequest, KeyRange,
+    ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListProducersRequest, NOTE_BYTES_MAX, Op,
+    OpenProducerRequest, OpenSessionRequest, ProducerId, RangeRequest, Request, Response, Revision,
+    RevokeRequest, SessionPurpose,
     limits::{KV_BYTES_MAX, LIST_MAX, NAME_BYTES_MAX, RENEWALS_MAX, SESSION_TTL_MS_MIN},
+    stored::kinds,
 };
 
 use super::{
@@ -149,7 +150,7 @@ impl RequestGenerator {
         match source.below(5) {
             0 => GetStatusRequest.into(),
             1 => ListFencesRequest { from: None, limit }.into(),
-            2 => ListGroupsRequest { keys: KeyRange::prefix(GROUP_OFFSET_PREFIX) }.into(),
+            2 => ListGroupsRequest { keys: kinds::GROUP_OFFSET.all() }.into(),
             3 => ListProducersRequest { from: String::new(), limit }.into(),
             _ => {
                 let keys_from = source.one_in(2).then(|| self.key_set(source, 8).key(source.size(30_000)));

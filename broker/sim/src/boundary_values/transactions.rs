@@ -4,12 +4,13 @@
 use bytes::Bytes;
 use sequor_client::core::Transaction;
 use sequor_protocol::{
-    ACL_PREFIX, AclRule, Compare, CompareOp, ConsumerGroupState, FenceScope, GROUP_OFFSET_PREFIX,
-    IdempotencyKey, KeyRange, Op, ProducerId, QuotaKind, RangeQuery, RecordFilter, Rejection,
+    AclRule, Compare, CompareOp, ConsumerGroupState, FenceScope, IdempotencyKey, KeyRange, Op, ProducerId,
+    QuotaKind, RangeQuery, RecordFilter, Rejection,
     encoding::size_of,
     limits::{
         CLIENT_NAME_BYTES_MAX, FENCES_MAX, KEY_BYTES_MAX, KV_BYTES_MAX, LEASE_KEYS_BYTES_MAX, NAME_BYTES_MAX,
     },
+    stored::{StoredValue as _, kinds},
 };
 use sequor_state::{keys::kv::deletion_bytes_max, ops::Operation};
 
@@ -107,7 +108,7 @@ impl TransactionGenerator<'_, '_> {
 
     fn groups(&mut self) -> Vec<Op> {
         if self.source.one_in(4) {
-            return vec![Op::delete(KeyRange::prefix(GROUP_OFFSET_PREFIX))];
+            return vec![Op::delete(kinds::GROUP_OFFSET.all())];
         }
         let name_bytes = self.source.size(NAME_BYTES_MAX);
         let (filter_bytes, filters) = (self.source.size(KEY_BYTES_MAX), self.source.size(4096));
@@ -121,13 +122,13 @@ impl TransactionGenerator<'_, '_> {
                 filter,
                 ..ConsumerGroupState::default()
             };
-            Op::put(group.key(), postcard::to_stdvec(&group).expect("a group has a postcard form"))
+            Op::put(group.key(), group.encode())
         })
     }
 
     fn rules(&mut self) -> Vec<Op> {
         if self.source.one_in(4) {
-            return vec![Op::delete(KeyRange::prefix(ACL_PREFIX))];
+            return vec![Op::delete(kinds::ACL_RULE.all())];
         }
         let name_bytes = self.source.size(CLIENT_NAME_BYTES_MAX);
         let first = self.source.size(30_000);

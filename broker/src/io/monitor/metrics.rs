@@ -17,8 +17,9 @@ use rustix::{
     time::{ClockId, clock_gettime},
 };
 use sequor_protocol::{
-    CdcProgress, CertificateKind, ConnectionRejectReason, GROUP_OFFSET_PREFIX, GroupLag, KeyRange,
-    LimitedResourceKind, LogPinHolder, RaftRole, ResourceUsage,
+    CertificateKind, ConnectionRejectReason, GroupLag, LimitedResourceKind, LogPinHolder, RaftRole,
+    ResourceUsage,
+    stored::{Gauge, Heartbeat, Namespace, kinds},
 };
 use sequor_state::topics::topic::Topic;
 
@@ -62,7 +63,7 @@ pub(super) fn render(monitor_state: &MonitorState) -> String {
         families.state(&snapshot);
         families.groups(&snapshot);
         families.topics(&snapshot);
-        families.captures(&snapshot);
+        families.extensions(&snapshot);
         families.activity(&snapshot);
         families.network(&snapshot);
         families.relay(&monitor_state.relay);
@@ -266,7 +267,7 @@ impl MetricsBuilder {
             return;
         }
         let (state, log_time_ms) = &snapshot.state;
-        let lags: Vec<_> = state.lags(&KeyRange::prefix(GROUP_OFFSET_PREFIX), *log_time_ms).collect();
+        let lags: Vec<_> = state.lags(&kinds::GROUP_OFFSET.all(), *log_time_ms).collect();
         let mut add_gauge = |name, help, value: fn(&GroupLag) -> u64| {
             let labelled = |lag: &GroupLag| {
                 let partition = lag.group.filter.partition.map(|partition| partition.number.to_string());
@@ -306,31 +307,37 @@ impl MetricsBuilder {
         );
     }
 
-    /// Adds the change data capture metrics. Only the leader reports them.
-    fn captures(&mut self, snapshot: &StatusSnapshot) {
+    /// Adds the metrics that extensions have stored. Only the leader reports them.
+    fn extensions(&mut self, snapshot: &StatusSnapshot) {
+        /// Maximum number of heartbeats, and of gauges, that are exported.
+        const SERIES_MAX: usize = 10_000;
+
         if snapshot.status.role != RaftRole::Leader {
             return;
         }
-        let all = snapshot.state.0.captures();
-        let mut add_gauge = |name, help, value: &dyn Fn(CdcProgress) -> u64| {
-            self.gauge(name, help, all.iter().map(|(name, it)| ([("capture", name.clone())], value(*it))));
+        let state = &snapshot.state.0;
+        let labels = |object: &str| {
+            let (extension, name) = Namespace::parse_lock_name(object)?;
+            Some([("extension", extension.to_owned()), ("name", name.to_owned())])
         };
-        add_gauge(
-            "sequor_capture_heartbeat_age_seconds",
-            "Time since the capture last read from its database.",
-            &|it| it.age_s(snapshot.clock.now_ms),
-        );
-        add_gauge("sequor_capture_lag_seconds", "Age of the pending changes at the last heartbeat.", &|it| {
-            it.lag_s.into()
+
+        let heartbeats = state.inline_values::<Heartbeat>(kinds::HEARTBEAT, SERIES_MAX);
+        let ages = heartbeats.filter_map(|(key, heartbeat)| {
+            let (object, []) = kinds::HEARTBEAT.parse(&key)? else { return None };
+            Some((labels(object)?, heartbeat.age_s(snapshot.clock.now_ms)))
         });
-        add_gauge("sequor_capture_lag_bytes", "Unread WAL of the database at the last heartbeat.", &|it| {
-            u64::from(it.lag_kib) << 10
-        });
-        add_gauge(
-            "sequor_capture_retained_wal_bytes",
-            "WAL that the database retained for the capture at the last heartbeat.",
-            &|it| u64::from(it.retained_kib) << 10,
+        self.gauge(
+            "sequor_extension_heartbeat_age_seconds",
+            "Time since the object last made progress.",
+            ages,
         );
+
+        let values = state.inline_values(kinds::GAUGE, SERIES_MAX).filter_map(|(key, Gauge(value))| {
+            let (object, gauge) = kinds::GAUGE.parse(&key)?;
+            let [extension, name] = labels(object)?;
+            Some(([extension, name, ("gauge", str::from_utf8(gauge).ok()?.to_owned())], value))
+        });
+        self.gauge("sequor_extension_value", "The value of a gauge at the object's last heartbeat.", values);
     }
 
     fn activity(&mut self, snapshot: &StatusSnapshot) {

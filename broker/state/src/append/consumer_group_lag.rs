@@ -1,6 +1,6 @@
 //! Tracks the lag of consumer groups: how many records each group still has to process.
 //!
-//! Clients coordinate the groups, and store each group in a key (`client/protocol/src/consumer_group_state.rs`). The
+//! Clients coordinate the groups, and store each group in a key ([`ConsumerGroupState`]). The
 //! state machine decodes these keys when they are written, and counts the records that match each filter when they are
 //! appended. It therefore knows a group's lag without reading the log, even if no consumer is running or the records
 //! are trimmed.
@@ -19,9 +19,10 @@ use std::{ops::Bound, sync::Arc};
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use sequor_protocol::{
-    BACKLOG_COUNT_PREFIX, BatchPosition, ConsumerGroupState, FilterSet, GROUP_OFFSET_PREFIX, GroupLag,
-    InitialBacklogCount, KeyRange, Offset, RecordFilter, Rejection, Revision, Rpc as _, SubscribeRequest,
+    BatchPosition, ConsumerGroupState, FilterSet, GroupLag, InitialBacklogCount, KeyRange, Offset,
+    RecordFilter, Rejection, Revision, Rpc as _, SubscribeRequest,
     batch::Batch,
+    stored::{KeyKind, Namespace, StoredValue as _, kinds},
 };
 use serde::{Deserialize, Serialize};
 
@@ -232,7 +233,7 @@ impl ConsumerGroupTable {
                 KeyWrite::Put { key, bytes, version, lease, .. } => {
                     let value;
                     (value, values) = values.split_at(*bytes as usize);
-                    if key.starts_with(GROUP_OFFSET_PREFIX) {
+                    if kinds::GROUP_OFFSET.contains(key) {
                         let group = decode_group(key, value).filter(|_| lease.is_none());
                         let before = self.groups.get(key).map(|before| &before.group.filter);
                         if before != group.as_ref().map(|group| &group.filter) {
@@ -244,8 +245,8 @@ impl ConsumerGroupTable {
                             let end = end_of(group.filter.topic.as_deref());
                             self.apply_group_write(group, *version == 1, placed, end, now_ms);
                         }
-                    } else if let Some(name) = key.strip_prefix(BACKLOG_COUNT_PREFIX) {
-                        self.apply_backlog_count([GROUP_OFFSET_PREFIX, name].concat().into(), value);
+                    } else if let Some((name, [])) = kinds::GROUP_BACKLOG.parse(key) {
+                        self.apply_backlog_count(kinds::GROUP_OFFSET.key(name), value);
                     }
                 }
                 KeyWrite::Delete { keys, .. } => {
@@ -309,7 +310,7 @@ impl ConsumerGroupTable {
     }
 
     fn apply_backlog_count(&mut self, key: Bytes, value: &[u8]) {
-        if let Ok(counted) = postcard::from_bytes::<InitialBacklogCount>(value)
+        if let Ok(counted) = InitialBacklogCount::from_bytes(value)
             && let Some(mut tracked) = self.groups.get(&key).cloned()
             && tracked.progress.placed == counted.reset_revision
         {
@@ -337,9 +338,8 @@ impl ConsumerGroupTable {
             });
             for (family, skipped) in &matched.skipped {
                 let number = filter.partition.map(|partition| format!("/{}", partition.number));
-                let key: Bytes = [GROUP_OFFSET_PREFIX, family, number.unwrap_or_default().as_bytes(), b"\0"]
-                    .concat()
-                    .into();
+                let name = format!("{}{}", String::from_utf8_lossy(family), number.unwrap_or_default());
+                let key = kinds::GROUP_OFFSET.key(&name);
                 let is_target = |it: &&TrackedGroup| {
                     it.group.filter == *filter && it.group.base_name().as_bytes() == family
                 };
@@ -382,10 +382,7 @@ impl ConsumerGroupTable {
             0 => progress.first_unprocessed.unwrap_or(log.end),
             _ => progress.earlier.map_or(group.position, |counted| counted.first_unprocessed),
         };
-        let count = |kind: &str, name: &str| {
-            let (from, until) = (format!("\0{kind}\0{name}\0"), format!("\0{kind}\0{name}\x01"));
-            kv.count(from.as_bytes(), Some(until.as_bytes())) as u64
-        };
+        let count = |kind: KeyKind, name: &str| kv.count_in(&kind.range(name)) as u64;
         GroupLag {
             group: (**group).clone(),
             records: earlier + later,
@@ -398,8 +395,9 @@ impl ConsumerGroupTable {
             } else {
                 0
             },
-            members: count("lock", &format!("consumer/{}", group.base_name())),
-            dead_letters: count("set-aside", &group.name),
+            members: count(kinds::LOCK_ENTRY, &Namespace::GROUP.lock_name(group.base_name()))
+                + count(kinds::GROUP_MEMBER, &group.name),
+            dead_letters: count(kinds::DEAD_LETTER, &group.name),
             reset_revision: progress.placed,
             since: progress.since,
         }
@@ -450,8 +448,7 @@ impl ConsumerGroupTable {
 
 /// Decodes the group that is stored in a key. Returns `None` for a partitioned group or an invalid value.
 fn decode_group(key: &Bytes, value: &[u8]) -> Option<ConsumerGroupState> {
-    let group: ConsumerGroupState =
-        (value.len() <= GROUP_BYTES_MAX).then(|| postcard::from_bytes(value).ok())??;
+    let group = (value.len() <= GROUP_BYTES_MAX).then(|| ConsumerGroupState::from_bytes(value).ok())??;
     let can_read = SubscribeRequest::filtered(group.position, group.filter.clone()).check().is_ok();
     (can_read && group.partitions.is_none() && group.key() == key).then_some(group)
 }

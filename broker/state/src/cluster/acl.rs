@@ -3,20 +3,19 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use sequor_protocol::{ACL_PREFIX, ADMINISTRATOR, AclPermission, AclRule, KeyRange, QuotaKind};
+use sequor_protocol::{
+    ADMINISTRATOR, AclPermission, AclRule, KeyRange, QuotaKind, any_kind, stored::Namespace,
+};
 
 use crate::{cpu_cost, keys::key_ranges::KeyRanges};
-
-/// Key prefixes for lock diagnostics. Every principal that may write any key may also write these.
-const DIAGNOSTIC_PREFIXES: [&[u8]; 2] = [b"\0late\0", b"\0unguarded\0"];
 
 /// The principal on whose behalf a request is made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Principal {
     /// The name of the principal whose ACL rules apply.
     pub(crate) name: String,
-    /// The certificate name of the gateway that impersonates the principal, or `None` for a direct connection.
-    gateway: Option<String>,
+    /// The certificate name of the proxy that impersonates the principal, or `None` for a direct connection.
+    impersonator: Option<String>,
 }
 
 impl Principal {
@@ -25,24 +24,24 @@ impl Principal {
     pub fn new(certificate: &str, impersonates: Option<&str>) -> Self {
         Self {
             name: impersonates.unwrap_or(certificate).to_owned(),
-            gateway: impersonates.map(|_| certificate.to_owned()),
+            impersonator: impersonates.map(|_| certificate.to_owned()),
         }
     }
 
     /// Returns the built-in administrator, which may do everything.
     #[must_use]
     pub fn administrator() -> Self {
-        Self { name: ADMINISTRATOR.to_owned(), gateway: None }
+        Self { name: ADMINISTRATOR.to_owned(), impersonator: None }
     }
 
-    /// Returns the gateway that impersonates this principal, if any.
-    pub(crate) fn gateway(&self) -> Option<&str> {
-        self.gateway.as_deref()
+    /// Returns the proxy that impersonates this principal, if any.
+    pub(crate) fn impersonator(&self) -> Option<&str> {
+        self.impersonator.as_deref()
     }
 
-    /// Returns the name in the connection's certificate: the gateway's if there is one, and otherwise the principal's.
+    /// Returns the name in the connection's certificate: the proxy's if there is one, and otherwise the principal's.
     pub fn certificate(&self) -> &str {
-        self.gateway.as_ref().unwrap_or(&self.name)
+        self.impersonator.as_ref().unwrap_or(&self.name)
     }
 }
 
@@ -87,8 +86,10 @@ impl PrincipalGrants {
     /// Returns whether these grants include `wanted`.
     pub(super) fn allows(&self, wanted: &AclPermission) -> bool {
         let covers_keys = match wanted {
-            AclPermission::Keys { keys, write: true } => self.writable.contains_all(keys),
-            AclPermission::Keys { keys, write: false } => self.readable.contains_all(keys),
+            AclPermission::Keys { keys, write } => {
+                let granted = if *write { &self.writable } else { &self.readable };
+                granted.contains_all(any_kind::range(keys).as_ref().unwrap_or(keys))
+            }
             _ => false,
         };
         covers_keys || self.others.iter().any(|grant| grant.covers(wanted))
@@ -104,11 +105,10 @@ impl PrincipalGrants {
 pub(crate) type Quotas = BTreeMap<QuotaKind, u64>;
 
 impl AclTable {
-    /// Builds the table from the keys that start at [`ACL_PREFIX`]. A rule that only a newer version understands grants
-    /// nothing.
+    /// Builds the table from the keys of the rules. A rule that only a newer version understands grants nothing.
     pub(crate) fn read(keys: impl Iterator<Item = Bytes>) -> Self {
         let mut access = Self::default();
-        for key in keys.take_while(|key| key.starts_with(ACL_PREFIX)) {
+        for key in keys {
             match AclRule::from_key(&key) {
                 // If a quota is set several times, the lowest value applies.
                 Some((client, AclRule::Limit(quota, max))) => {
@@ -125,11 +125,11 @@ impl AclTable {
                 None => {}
             }
         }
+
+        let fence_reports = any_kind::range(&Namespace::FENCE.all()).expect("the keys are in one namespace");
         for grants in access.grants.values_mut().filter(|grants| !grants.writable.is_empty()) {
             cpu_cost::spend(8);
-            DIAGNOSTIC_PREFIXES.into_iter().for_each(|prefix| {
-                grants.add(AclPermission::Keys { keys: KeyRange::prefix(prefix), write: true });
-            });
+            grants.add(AclPermission::Keys { keys: fence_reports.clone(), write: true });
         }
         access
     }
@@ -161,17 +161,17 @@ impl AclTable {
         client != ADMINISTRATOR && self.grants_of(client).is_empty()
     }
 
-    /// Returns whether `gateway` may impersonate `client`.
-    pub(super) fn may_impersonate(&self, gateway: &str, client: &str) -> bool {
+    /// Returns whether `impersonator` may impersonate `client`.
+    pub(super) fn may_impersonate(&self, impersonator: &str, client: &str) -> bool {
         let wanted = AclPermission::Impersonate(client.into());
-        gateway == ADMINISTRATOR || self.grants_of(gateway).allows(&wanted)
+        impersonator == ADMINISTRATOR || self.grants_of(impersonator).allows(&wanted)
     }
 
-    /// Returns the principal whose quotas a request counts against. A gateway that may not impersonate a principal uses
+    /// Returns the principal whose quotas a request counts against. A proxy that may not impersonate a principal uses
     /// its own quotas instead.
     pub fn quota_owner<'a>(&self, principal: &'a Principal) -> &'a str {
-        match &principal.gateway {
-            Some(gateway) if !self.may_impersonate(gateway, &principal.name) => gateway,
+        match &principal.impersonator {
+            Some(impersonator) if !self.may_impersonate(impersonator, &principal.name) => impersonator,
             _ => &principal.name,
         }
     }

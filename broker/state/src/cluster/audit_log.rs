@@ -1,4 +1,4 @@
-//! The audit log: records which client changed ACL rules, members or schedules, or permanently deleted something.
+//! The audit log: records which client changed ACL rules, members or definitions, or permanently deleted something.
 //!
 //! ```text
 //!   entry   | the client's change | its audit record |      committed atomically
@@ -11,8 +11,9 @@
 //! Actions that the leader takes by itself, such as a trim by age, are not audited.
 
 use sequor_protocol::{
-    ACL_PREFIX, AUDIT_ENTRIES_MAX, AUDIT_PREFIX, AuditEntry, ChangeMemberRequest, ChangeTopicRequest,
-    KeyRange, MemberChange, Op, TopicChange,
+    AUDIT_ENTRIES_MAX, AuditEntry, ChangeMemberRequest, ChangeTopicRequest, KeyRange, MemberChange, Op,
+    TopicChange, any_kind,
+    stored::{ReservedKey, StoredValue as _, kinds},
 };
 
 use super::authorization::{Principal, is_owned_by};
@@ -29,24 +30,13 @@ const NAME_BYTES_MAX: usize = 255;
 /// Maximum size in bytes of the audit records of one request in an entry.
 const AUDIT_BYTES_MAX: usize = 3 * (CHANGES_MAX + 1) * (NAME_BYTES_MAX + 64);
 
-/// A key prefix whose changes are audited.
-struct AuditedPrefix {
-    prefix: &'static [u8],
-    /// Number of name components after the prefix.
-    names: usize,
-    /// The audit action for when a key is added, changed or removed.
-    actions: [Option<&'static str>; 3],
+/// What a write does to a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyEvent {
+    Created,
+    Updated,
+    Deleted,
 }
-
-const AUDITED_PREFIXES: [AuditedPrefix; 3] = [
-    AuditedPrefix { prefix: ACL_PREFIX, names: 2, actions: [Some("rule given"), None, Some("rule taken")] },
-    AuditedPrefix {
-        prefix: b"\0cron\0\0schedule\0",
-        names: 1,
-        actions: [Some("schedule added"), Some("schedule changed"), Some("schedule removed")],
-    },
-    AuditedPrefix { prefix: b"\0position\0", names: 1, actions: [None, None, Some("group removed")] },
-];
 
 /// An audited action and the name of its target.
 type AuditedChange = (&'static str, String);
@@ -100,7 +90,7 @@ impl StateMachine {
                         .iter()
                         .for_each(|written| self.collect_key_changes(written, &mut changes));
                     let unfenced = done.op.fences.iter().filter(|(_, lease)| lease.is_none());
-                    changes.extend(unfenced.map(|(scope, _)| ("guard removed", scope.to_string())));
+                    changes.extend(unfenced.map(|(scope, _)| ("fence removed", scope.to_string())));
                     continue;
                 }
                 EntryEffect::Trim(LoggedOp { op, .. }) if op.before > self.trim_target => {
@@ -113,7 +103,7 @@ impl StateMachine {
                         MemberChange::Add { address, .. } => {
                             Some(("broker added", format!("{member} at {address}")))
                         }
-                        MemberChange::Promote => Some(("broker made a voter", member.to_string())),
+                        MemberChange::Promote => Some(("broker promoted", member.to_string())),
                         MemberChange::Remove => Some(("broker removed", member.to_string())),
                         MemberChange::SetAddress { address } => {
                             Some(("broker moved", format!("{member} to {address}")))
@@ -134,7 +124,7 @@ impl StateMachine {
                 }
                 EntryEffect::Retire(LoggedOp { op, .. }) => {
                     let name = self.producers.name(op.producer).map(ToString::to_string);
-                    let change = if op.delete { "producer removed" } else { "producer retired" };
+                    let change = if op.delete { "producer deleted" } else { "producer retired" };
                     name.map(|name| (change, name))
                 }
                 EntryEffect::EndSession(LoggedOp { op, .. }) => {
@@ -150,40 +140,36 @@ impl StateMachine {
     }
 
     fn collect_key_changes(&self, written: &KeyWrite, changes: &mut AuditedChangeList) {
-        let is_audited =
-            |key: &[u8]| AUDITED_PREFIXES.iter().any(|audited_prefix| key.starts_with(audited_prefix.prefix));
-        let (keys, [added, changed, removed]) = match written {
-            KeyWrite::Put { key, .. } | KeyWrite::Delete { keys: KeyRange::One(key), .. }
-                if !is_audited(key) =>
-            {
-                return;
+        match written {
+            KeyWrite::Put { key, version: 1, .. } => changes.extend(audited_change(key, KeyEvent::Created)),
+            KeyWrite::Put { key, .. } => changes.extend(audited_change(key, KeyEvent::Updated)),
+            KeyWrite::Delete { keys: KeyRange::One(key), .. } => {
+                changes.extend(audited_change(key, KeyEvent::Deleted));
             }
-            KeyWrite::Put { key, version, .. } => {
-                (&KeyRange::One(key.clone()), [*version == 1, *version > 1, false])
-            }
-            KeyWrite::Delete { keys, .. } => (keys, [false, false, true]),
-        };
-        for AuditedPrefix { prefix, names, actions } in AUDITED_PREFIXES {
-            let Some(common) = KeyRange::prefix(prefix).intersection(keys) else { continue };
-            let action = actions
-                .into_iter()
-                .zip([added, changed, removed])
-                .find_map(|(action, is)| action.filter(|_| is));
-            let Some(action) = action else { continue };
-            let affected = match common {
-                KeyRange::One(key) => vec![key],
-                KeyRange::Between { ref from, ref until } => {
-                    let keys = self.kv.select(&common, self.kv.revision(), false).map(|(key, _)| key);
-                    let listed: Vec<_> = keys.take(CHANGES_MAX - changes.listed.len()).collect();
-                    changes.omitted_count += self.kv.count(from, until.as_deref()) - listed.len();
-                    listed
+            KeyWrite::Delete { keys: keys @ KeyRange::Between { from, .. }, .. } => {
+                if from.first().is_none_or(|first| *first == 0) {
+                    self.collect_range_deletion(keys, from, changes);
                 }
-            };
-            for key in affected {
-                let rest = String::from_utf8_lossy(&key[prefix.len()..]);
-                let found: Vec<_> = rest.trim_end_matches('\0').split('\0').collect();
-                changes.extend((found.len() == names).then(|| (action, found.join(": "))));
             }
+        }
+    }
+
+    /// Collects the changes of deleting a range of reserved keys that starts at `from`.
+    fn collect_range_deletion(&self, keys: &KeyRange, from: &[u8], changes: &mut AuditedChangeList) {
+        let mut audited = vec![kinds::ACL_RULE.all(), kinds::GROUP_OFFSET.all()];
+        match any_kind::range(keys).and(any_kind::namespace_prefix(from)) {
+            Some(namespace) => {
+                audited.push(KeyRange::prefix([namespace, kinds::DEFINITION.as_bytes(), b"\0"].concat()));
+            }
+            // Finding the definitions of several namespaces would need a scan.
+            None => changes.extend([("reserved keys deleted", format!("from {}", from.escape_ascii()))]),
+        }
+
+        for deleted in audited.iter().filter_map(|audited| audited.intersection(keys)) {
+            let keys = self.kv.select(&deleted, self.kv.revision(), false).map(|(key, _)| key);
+            let listed: Vec<_> = keys.take(CHANGES_MAX - changes.listed.len()).collect();
+            changes.omitted_count += self.kv.count_in(&deleted) - listed.len();
+            changes.extend(listed.iter().filter_map(|key| audited_change(key, KeyEvent::Deleted)));
         }
     }
 
@@ -202,7 +188,7 @@ impl StateMachine {
             return None;
         }
         let kv = &self.kv;
-        let (at, audit_keys) = (kv.revision(), KeyRange::prefix(AUDIT_PREFIX));
+        let at = kv.revision();
         let (mut written, mut values) = (Vec::new(), Vec::new());
         for (number, (change, of)) in (0..).zip(&changes) {
             let (client, change, of) =
@@ -212,23 +198,46 @@ impl StateMachine {
                 client,
                 change,
                 target: of,
-                gateway: principal.gateway().map(truncate_name),
+                impersonator: principal.impersonator().map(truncate_name),
             };
-            let value = postcard::to_stdvec(&audited).expect("an audit record is serializable");
+            let value = audited.encode();
             let bytes = u32::try_from(value.len()).expect("the names in an audit record are bounded");
             let key = AuditEntry::key(at.plus(1), number);
             written.push(KeyWrite::Put { key, bytes, created: at.plus(1), version: 1, lease: None });
             values.extend(value);
         }
-        let KeyRange::Between { from, until } = &audit_keys else { unreachable!("a prefix is an interval") };
-        let surplus = (kv.count(from, until.as_deref()) + changes.len()).saturating_sub(AUDIT_ENTRIES_MAX);
-        let oldest = kv.iter_live_from(AUDIT_PREFIX).take(surplus).map(|(key, _)| key);
+        let surplus =
+            (kv.count_in(&kinds::AUDIT_ENTRY.all()) + changes.len()).saturating_sub(AUDIT_ENTRIES_MAX);
+        let oldest = kv.iter_live(kinds::AUDIT_ENTRY).take(surplus).map(|(key, _)| key);
         written.extend(oldest.map(|key| KeyWrite::Delete { keys: KeyRange::One(key), count: 1 }));
         let commit = Commit::internal(at, written, values.into());
         let effect = EntryEffect::Commit(LoggedOp { op: commit, assignment: () });
         debug_assert!(effect.bytes() <= AUDIT_BYTES_MAX, "space was reserved for the audit records");
         Some(effect)
     }
+}
+
+/// Returns the audit record for an event of a key, or `None` if the event is not audited.
+fn audited_change(key: &[u8], event: KeyEvent) -> Option<AuditedChange> {
+    let ReservedKey { namespace, kind, name, suffix } = ReservedKey::parse(key)?;
+    if kinds::ACL_RULE.contains(key) {
+        let action = match event {
+            KeyEvent::Created => "rule granted",
+            KeyEvent::Updated => return None,
+            KeyEvent::Deleted => "rule revoked",
+        };
+        return Some((action, format!("{name}: {}", String::from_utf8_lossy(suffix))));
+    }
+    if kinds::GROUP_OFFSET.contains(key) {
+        return (event == KeyEvent::Deleted).then(|| ("group deleted", name.to_owned()));
+    }
+
+    let action = match event {
+        KeyEvent::Created => "definition created",
+        KeyEvent::Updated => "definition changed",
+        KeyEvent::Deleted => "definition deleted",
+    };
+    (kind == kinds::DEFINITION && suffix.is_empty()).then(|| (action, format!("{namespace} {name}")))
 }
 
 fn truncate_name(name: &str) -> String {

@@ -4,7 +4,7 @@
 //!   certificate ──► principal ──► its ACL rules (stored as keys) ──► do they allow the whole request?
 //! ```
 //!
-//! A gateway acts on behalf of other principals. Its certificate then needs the rule `impersonate` for their names, and
+//! A proxy acts on behalf of other principals. Its certificate then needs the rule `impersonate` for their names, and
 //! their rules apply. It can never impersonate an administrator.
 //!
 //! A request requires access to each key, producer and session that it touches. This module lists the requirements of
@@ -18,7 +18,7 @@
 
 use sequor_protocol::{
     AclPermission, AclRule, Compare, FenceScope, Instance, KeyRange, Op, OpenSessionRequest, ProducerId,
-    Rejection, Request, ReservedKeyspace, SessionPurpose, TopicAccess, batch::Batch,
+    Rejection, Request, SessionPurpose, TopicAccess, batch::Batch, stored::Namespace,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -116,7 +116,7 @@ impl Operation {
             }
             Self::OpenSession(request) => RequiredPermission::any_rule(match request.purpose {
                 SessionPurpose::Writer => AclRule::AppendLog,
-                SessionPurpose::Lock => AclRule::Use(ReservedKeyspace::Lock, "*".into()),
+                SessionPurpose::Lock => AclRule::using(Namespace::LOCK, "*"),
                 SessionPurpose::Lease => AclRule::Write(String::new()),
             }),
             Self::Retain(request) if request.history_ms.is_none() => {
@@ -227,14 +227,14 @@ impl StateMachine {
     ///
     /// # Errors
     /// Returns [`Rejection::PermissionDenied`] with the first missing rule, and [`Rejection::CannotImpersonateAdmin`]
-    /// if a gateway impersonates an administrator.
+    /// if a proxy impersonates an administrator.
     pub fn check_access(&self, principal: &Principal, needs: &[RequiredPermission]) -> Result<(), Rejection> {
         let access = self.kv.acl();
         let denied = |client: &str, rule: &AclRule| {
             Err(Rejection::PermissionDenied { client: client.to_owned(), missing_rule: rule.to_string() })
         };
         let is_administrator = access.is_administrator(&principal.name);
-        match principal.gateway() {
+        match principal.impersonator() {
             None if is_administrator => return Ok(()),
             None => {}
             // The request needs no permission.
@@ -242,8 +242,8 @@ impl StateMachine {
             Some(_) if is_administrator => {
                 return Err(Rejection::CannotImpersonateAdmin { client: principal.name.clone() });
             }
-            Some(gateway) if !access.may_impersonate(gateway, &principal.name) => {
-                return denied(gateway, &AclRule::Impersonate((&*principal.name).into()));
+            Some(impersonator) if !access.may_impersonate(impersonator, &principal.name) => {
+                return denied(impersonator, &AclRule::Impersonate((&*principal.name).into()));
             }
             Some(_) => {}
         }
@@ -268,9 +268,9 @@ impl StateMachine {
             RequiredPermission::Grant(wanted) => missing_grant(wanted),
             RequiredPermission::EndSession(session) => {
                 self.missing_rule(principal, grants, &RequiredPermission::Producer(*session)).or_else(|| {
-                    // Sessions opened through a gateway, and leases with client-chosen ids, have no single owner.
+                    // Sessions opened through a proxy, and leases with client-chosen ids, have no single owner.
                     // Ending one therefore requires write access to each of its keys.
-                    let is_shared = principal.gateway().is_some()
+                    let is_shared = principal.impersonator().is_some()
                         || OpenSessionRequest::CLIENT_CHOSEN_IDS.contains(session);
                     let mut keys = self.kv.lease_keys(*session, &[]).take_while(|_| is_shared);
                     keys.find_map(|key| {

@@ -30,8 +30,8 @@ pub const MEMBERS: u32 = 1;
 /// Id of the section with the settings that all brokers share.
 pub const SETTINGS: u32 = 2;
 
-/// First byte of every section that this version writes.
-const SECTION_VERSION: u8 = 1;
+/// First byte of every section that this version writes. Version 1 had other reserved keys, and was never released.
+const SECTION_VERSION: u8 = 2;
 
 /// The initial state of a cluster: its first members and its settings.
 ///
@@ -140,7 +140,7 @@ pub enum InitialConfigError {
     /// A newer version of sequor wrote the checkpoint section.
     #[error(
         "section {id} of the cluster's initial state has version {found}, but this broker reads \
-         {SECTION_VERSION}: run a newer broker"
+         {SECTION_VERSION}: run the version that wrote it"
     )]
     Version {
         /// The section's id.
@@ -312,12 +312,12 @@ mod tests {
     fn golden_bytes() {
         let genesis = InitialClusterConfig::new(vec![member(1)], ClusterWideSettings::default()).unwrap();
         let sections = genesis.encode();
-        let mut members = vec![1, 1, 1, 14];
+        let mut members = vec![2, 1, 1, 14];
         members.extend_from_slice(b"127.0.0.1:7401");
         members.extend_from_slice(&[1; 32]);
         assert_eq!(sections[0], (MEMBERS, Bytes::from(members)));
         let level = FEATURE_LEVEL.to_le_bytes()[0];
-        let settings = [1, level, 0xc0, 0x84, 0x3d, 0x90, 0xa1, 0x0f, 0x80, 0x80, 0x10];
+        let settings = [2, level, 0xc0, 0x84, 0x3d, 0x90, 0xa1, 0x0f, 0x80, 0x80, 0x10];
         assert_eq!(sections[1], (SETTINGS, Bytes::copy_from_slice(&settings)));
     }
 
@@ -348,8 +348,8 @@ mod tests {
         assert_eq!(decode(&unknown), Err(InitialConfigError::Unknown { id: 9 }));
 
         let mut newer = sections.clone();
-        newer[1].1 = Bytes::from_static(&[2, 1, 1]);
-        assert_eq!(decode(&newer), Err(InitialConfigError::Version { id: SETTINGS, found: 2 }));
+        newer[1].1 = Bytes::from_static(&[3, 1, 1]);
+        assert_eq!(decode(&newer), Err(InitialConfigError::Version { id: SETTINGS, found: 3 }));
 
         for cut in 1..sections[0].1.len() {
             let mut short = sections.clone();

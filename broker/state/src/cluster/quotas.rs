@@ -20,8 +20,8 @@ pub fn quota_exceeded(client: &str, quota: QuotaKind, max: u64, after_ms: u64) -
 }
 
 impl StateMachine {
-    /// Checks that the principal's quota allows one more session. Sessions that a gateway opens for its clients count
-    /// against the gateway.
+    /// Checks that the principal's quota allows one more session. Sessions that a proxy opens for its clients count
+    /// against the proxy.
     pub fn check_lease_quota(&self, principal: &Principal) -> Result<(), Rejection> {
         let limits = self.kv().acl().limits(principal.certificate());
         match limits.and_then(|limits| limits.get(&QuotaKind::Leases)) {

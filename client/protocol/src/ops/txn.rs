@@ -7,10 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{OpenSessionRequest, Rpc};
 use crate::{
-    AUDIT_PREFIX, Epoch, FenceScope, InvalidRequestPart, KeyPage, KeyRange, KeyValue, Offset, ProducerId,
-    RangeQuery, Rejection, Revision, Sequence, StreamKind, Token, check_topic_name,
+    Epoch, FenceScope, InvalidRequestPart, KeyPage, KeyRange, KeyValue, Offset, ProducerId, RangeQuery,
+    Rejection, Revision, Sequence, StreamKind, Token, check_topic_name,
     kv::check_key,
     limits::{TRANSACTION_BATCHES_MAX, check_limit},
+    stored::kinds,
 };
 
 /// Evaluates compares, then executes one of two branches atomically, in a single log entry.
@@ -317,13 +318,12 @@ impl TxnBranch {
     fn check(&self) -> Result<(), Rejection> {
         check_limit(InvalidRequestPart::Batches, self.batches.len(), TRANSACTION_BATCHES_MAX)?;
         let mut written = BTreeSet::new();
-        let audit = KeyRange::prefix(AUDIT_PREFIX);
         for op in &self.ops {
             match op {
-                Op::Put { key, .. } | Op::Add { key, .. } if key.starts_with(AUDIT_PREFIX) => {
+                Op::Put { key, .. } | Op::Add { key, .. } if kinds::AUDIT_ENTRY.contains(key) => {
                     return Err(Rejection::Malformed { what: InvalidRequestPart::Audit });
                 }
-                Op::Delete { keys, .. } if keys.intersection(&audit).is_some() => {
+                Op::Delete { keys, .. } if keys.intersection(&kinds::AUDIT_ENTRY.all()).is_some() => {
                     return Err(Rejection::Malformed { what: InvalidRequestPart::Audit });
                 }
                 Op::Put { key, .. } | Op::Add { key, .. } => {

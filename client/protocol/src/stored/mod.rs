@@ -1,7 +1,17 @@
 //! Reserved keys, and the versioned values that they hold. `docs/stored-values.md` is the specification.
 
+mod audit_log;
+mod consumer_group_state;
+mod extension_metrics;
+pub mod kinds;
 mod namespace;
 mod value;
 
+pub use audit_log::{AUDIT_ENTRIES_MAX, AuditEntry};
+pub use consumer_group_state::{
+    ConsumerGroupState, GROUP_HEADER, GROUP_PRODUCER_PREFIX, InitialBacklogCount, ProcessedRecordCounts,
+};
+pub use extension_metrics::{Gauge, Heartbeat};
+pub(crate) use namespace::is_identifier;
 pub use namespace::{KeyKind, Namespace, ReservedKey, is_valid_name};
 pub use value::{Counter, DecodeError, DecodeErrorKind, StoredType, StoredValue};

@@ -1,8 +1,8 @@
 //! The layout of reserved keys.
 //!
 //! ```text
-//!   \0 NAMESPACE \0 KIND \0 NAME \0 SUFFIX
-//!      group        dead-letter  billing  00000000000000000042
+//!   \0 NAMESPACE \0 KIND        \0 NAME    \0 SUFFIX
+//!      group        dead-letter    billing    00000000000000000042
 //! ```
 //!
 //! The kind precedes the name, so a listing of one kind never scans the others.
@@ -129,6 +129,13 @@ impl KeyKind {
     #[must_use]
     pub fn all(self) -> KeyRange {
         self.names_with_prefix("")
+    }
+
+    /// Returns whether a key is in [`KeyKind::all`]. Does not allocate.
+    #[must_use]
+    pub fn contains(self, key: &[u8]) -> bool {
+        let parts = ["\0", self.namespace.0, "\0", self.kind, "\0"];
+        parts.into_iter().try_fold(key, |rest, part| rest.strip_prefix(part.as_bytes())).is_some()
     }
 
     /// Returns the name and the suffix of a key, or `None` if the key is not of this kind.

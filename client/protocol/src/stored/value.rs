@@ -111,7 +111,7 @@ pub enum DecodeErrorKind {
     )]
     UnknownFormat(u8),
     /// The value does not follow its format.
-    #[error("its value is malformed. See \"Undecodable values\" in docs/stored-values.md")]
+    #[error("its value is malformed. Restore or delete it as docs/stored-values.md describes")]
     Malformed,
 }
 

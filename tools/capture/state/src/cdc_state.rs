@@ -1,24 +1,24 @@
 //! The cluster-side state of captures. A capture copies the changes of a database into the log (change data capture,
 //! CDC). The program that connects to PostgreSQL is in `tools/capture/src`.
 //!
-//! ```text
-//!   \0capture\0NAME\0    -> CdcState      written in each transaction that appends its records
-//!   \0capture\0NAME\0OID -> CdcTable      one of its tables: see `cdc_table.rs`
-//!   \0captured\0NAME\0   -> CdcProgress   its lag, every few seconds
-//!   the lock and the producer `capture/NAME`
-//! ```
-//!
 //! An *LSN* (log sequence number) is a byte position in PostgreSQL's write-ahead log (WAL).
 
 use std::fmt;
 
-use bytes::Bytes;
 use sequor_client::{
-    Client, Compare, CompareOp, KeyRange, KeyValue, KvError, Op, RangeQuery, Transaction,
-    protocol::{CAPTURE_PROGRESS_PREFIX, CdcProgress, Revision},
-    reserved_keys::reserved_prefix,
+    Client, Compare, CompareOp, KeyRange, KvError, Op, RangeQuery, Transaction,
+    protocol::Revision,
+    stored::{
+        StoredValue,
+        health::{self, HealthKeys},
+    },
 };
 use serde::{Deserialize, Serialize};
+
+use crate::{
+    CdcProgress,
+    keys::{NAMESPACE, STATE, TABLE},
+};
 
 /// The source of a capture's changes: outbox tables, whole tables, or logical messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,7 +143,7 @@ pub struct CdcGap {
     pub is_undecodable: bool,
 }
 
-/// The status of a capture, as shown by `sequor capture list` and `sequor check`.
+/// The status of a capture, as shown by `sequor capture list`.
 #[derive(Clone, Debug)]
 pub struct CdcStatus {
     /// The capture's configuration and progress.
@@ -186,10 +186,14 @@ impl fmt::Display for CdcSource {
     }
 }
 
+impl StoredValue for CdcState {
+    const FORMAT: u8 = 1;
+}
+
 impl CdcState {
-    /// Returns the name of the lock and of the producer that belong to the capture `name`.
+    /// Returns the name of the producer of the capture `name`.
     #[must_use]
-    pub fn resource_name(name: &str) -> String {
+    pub fn producer_name(name: &str) -> String {
         format!("capture/{name}")
     }
 
@@ -208,76 +212,56 @@ impl CdcState {
     /// Reads the capture `name` and the revision of its last modification. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Unreadable`] if the stored value
+    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if the stored value
     /// cannot be decoded.
     pub async fn read(client: &Client, name: &str) -> Result<Option<(Self, Revision)>, KvError> {
-        client.kv().get(reserved_prefix("capture", name)).await?.map(Self::decode).transpose()
+        let Some(item) = client.kv().get(STATE.key(name)).await? else { return Ok(None) };
+        Ok(Some((Self::decode(&item)?, item.modified)))
     }
 
-    fn decode(item: KeyValue) -> Result<(Self, Revision), KvError> {
-        let capture = postcard::from_bytes(&item.value.unwrap_or_default());
-        Ok((capture.map_err(|_| KvError::Unreadable { key: item.key })?, item.modified))
-    }
-
-    /// Extends `transaction` to store this capture and an optional heartbeat, on the condition that the capture was
-    /// last modified at revision `since`. Pass 0 for a new capture.
+    /// Extends `transaction` to store this capture, on the condition that it was last modified at revision `since`.
+    /// Pass 0 for a new capture.
     #[must_use]
-    pub fn write(
-        &self,
-        since: Revision,
-        heartbeat: Option<CdcProgress>,
-        transaction: Transaction,
-    ) -> Transaction {
-        let (key, value) = (reserved_prefix("capture", &self.name), postcard::to_stdvec(self));
-        let transaction = transaction
+    pub fn write(&self, since: Revision, transaction: Transaction) -> Transaction {
+        let key = STATE.key(&self.name);
+        transaction
             .when(Compare::Modified(KeyRange::One(key.clone()), CompareOp::Equal, since))
-            .then(Op::put(key, value.expect("a capture is serializable")));
-        match heartbeat {
-            Some(heartbeat) => {
-                transaction.then(Op::put(reserved_prefix("captured", &self.name), heartbeat.encode()))
-            }
-            None => transaction,
-        }
+            .then(Op::put(key, self.encode()))
+    }
+
+    /// Returns the keys of this capture's health report.
+    #[must_use]
+    pub fn health_keys(&self) -> HealthKeys {
+        HealthKeys::new(NAMESPACE, &self.name)
     }
 
     /// Extends `transaction` to delete this capture. Its records stay in the log.
     #[must_use]
     pub fn delete(&self, transaction: Transaction) -> Transaction {
-        let keys = ["capture", "captured"].map(|kind| KeyRange::prefix(reserved_prefix(kind, &self.name)));
-        keys.into_iter().map(Op::delete).fold(transaction, Transaction::then)
+        let deletions = [STATE, TABLE].map(|kind| Op::delete(kind.range(&self.name)));
+        deletions.into_iter().chain(self.health_keys().delete_all()).fold(transaction, Transaction::then)
     }
 
     /// Returns the status of every capture, sorted by name.
     ///
     /// # Errors
-    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Unreadable`] if a stored capture
+    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if a stored capture
     /// cannot be decoded.
     pub async fn statuses(client: &Client) -> Result<Vec<CdcStatus>, KvError> {
-        let kv = client.kv();
-        let all = async |prefix: &'static [u8]| {
-            kv.all(RangeQuery::new(KeyRange::prefix(Bytes::from_static(prefix))))
-                .await
-                .map(|all| all.page.items)
-        };
-        let mut captures = all(b"\0capture\0").await?;
-        // The other keys belong to tables.
-        captures.retain(|item| item.key.ends_with(b"\0"));
-        if captures.is_empty() {
-            return Ok(Vec::new());
-        }
-        let (heartbeats, locks) =
-            (all(CAPTURE_PROGRESS_PREFIX).await?, client.held_locks(&Self::resource_name("")).await?);
-        let now_ms = client.time_ms().await?;
+        let captures = client.kv().all(RangeQuery::new(STATE.all())).await?.page.items;
+        let healths = health::read(client, Some(NAMESPACE)).await?;
+
         let status = |item| {
-            let (capture, _) = Self::decode(item)?;
-            let mut heartbeats = heartbeats
-                .iter()
-                .filter_map(|heartbeat| CdcProgress::decode(&heartbeat.key, heartbeat.value.as_ref()?));
-            let heartbeat = heartbeats.find(|(name, _)| *name == capture.name).unwrap_or_default().1;
-            let holder = locks.iter().find(|(lock, _)| *lock == Self::resource_name(&capture.name));
-            let runner = holder.map(|(_, holder)| String::from_utf8_lossy(&holder.value).into_owned());
-            Ok(CdcStatus { capture, heartbeat, heartbeat_age_s: heartbeat.age_s(now_ms), runner })
+            let capture = Self::decode(item)?;
+            let health =
+                healths.iter().find(|health| health.name == capture.name).cloned().unwrap_or_default();
+            Ok(CdcStatus {
+                capture,
+                heartbeat: CdcProgress::from_health(&health),
+                heartbeat_age_s: health.heartbeat_age_s,
+                runner: health.lock_holder,
+            })
         };
-        captures.into_iter().map(status).collect()
+        captures.iter().map(status).collect()
     }
 }

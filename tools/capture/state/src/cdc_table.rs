@@ -1,15 +1,12 @@
 //! What a capture stores about each of its tables. The catalog of a database shows only the present, but a capture
 //! reads changes of the past, so it has to remember each table's schema as of its position.
-//!
-//! ```text
-//!   \0capture\0NAME\0OID -> CdcTable      written together with the records that announce a change of the table
-//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-use sequor_client::{Client, KeyRange, KeyValue, KvError, Op, RangeQuery, reserved_keys::reserved_prefix};
+use sequor_client::{Client, KeyRange, KvError, Op, RangeQuery, stored::StoredValue};
 use serde::{Deserialize, Serialize};
+
+use crate::keys::TABLE;
 
 /// A table of a capture, as of the capture's position.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,29 +68,29 @@ pub struct CdcColumn {
     pub excluded_by: Option<String>,
 }
 
+impl StoredValue for CdcTable {
+    const FORMAT: u8 = 1;
+}
+
 impl CdcTable {
     /// Reads the tables of the capture `name`, by OID.
     ///
     /// # Errors
-    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Unreadable`] if a stored value cannot
+    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if a stored value cannot
     /// be decoded.
     pub async fn read_all(client: &Client, name: &str) -> Result<BTreeMap<u32, Self>, KvError> {
-        let prefix = reserved_prefix("capture", name);
-        let all = client.kv().all(RangeQuery::new(KeyRange::prefix(prefix.clone()))).await?;
-        let decode = |item: KeyValue| match postcard::from_bytes::<Self>(&item.value.unwrap_or_default()) {
-            Ok(table) => Ok((table.schema.id, table)),
-            Err(_) => Err(KvError::Unreadable { key: item.key }),
-        };
-        all.page.items.into_iter().filter(|item| item.key != prefix).map(decode).collect()
+        let items = client.kv().all(RangeQuery::new(TABLE.range(name))).await?.page.items;
+        let tables = items.iter().map(|item| Self::decode(item).map(|table| (table.schema.id, table)));
+        Ok(tables.collect::<Result<_, _>>()?)
     }
 
     /// Returns the operation that stores the table `id` of the capture `name`, or that deletes it if `table` is `None`.
     /// Also returns the operation's size in bytes.
     #[must_use]
     pub fn write(name: &str, id: u32, table: Option<&Self>) -> (Op, usize) {
-        let key = Bytes::from([&reserved_prefix("capture", name), id.to_string().as_bytes()].concat());
-        let value = table.map(|table| postcard::to_stdvec(table).expect("a table is serializable"));
-        let bytes = key.len() + value.as_ref().map_or(0, Vec::len);
+        let key = TABLE.subkey(name, id.to_string());
+        let value = table.map(Self::encode);
+        let bytes = key.len() + value.as_deref().map_or(0, <[u8]>::len);
         match value {
             Some(value) => (Op::put(key, value), bytes),
             None => (Op::delete(KeyRange::One(key)), bytes),

@@ -2,6 +2,8 @@
 
 mod cdc_state;
 mod cdc_table;
+mod health;
+mod keys;
 
 pub use self::{
     cdc_state::{
@@ -9,4 +11,6 @@ pub use self::{
         SourceWalPosition,
     },
     cdc_table::{CdcColumn, CdcSchema, CdcTable},
+    health::CdcProgress,
+    keys::{NAMESPACE, STORED_TYPES},
 };

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use sequor_client::{Client, LockChange, LockChangeKind, protocol::ReservedKeyspace};
+use sequor_client::{Client, LockChange, LockChangeKind, stored::Namespace};
 use serde::Serialize;
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
@@ -117,7 +117,7 @@ async fn watch_locks(client: Client, event_tx: mpsc::Sender<ClusterEvent>) {
 fn describe_lock_change(
     LockChange { lock, entry: claimant, kind }: &LockChange,
 ) -> Option<(ClusterEventKind, String)> {
-    if ReservedKeyspace::is_reserved_lock(lock) {
+    if Namespace::parse_lock_name(lock).is_some() {
         return None;
     }
     let (LockParticipant { owner: who, fencing_token: token }, lock) =

@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use sequor_client::{Client, GroupLag, LockQueueEntry, protocol::ReservedKeyspace};
+use sequor_client::{Client, GroupLag, LockQueueEntry, stored::Namespace};
 use sequor_jobs::ScheduleClient;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -222,7 +222,7 @@ async fn locks(client: &Client) -> Result<Vec<LockRow>, CliError> {
             all.iter().take(LOCK_CLIENTS_MAX).map(|one| LockParticipant::from_entry(one)).collect()
         };
         LockRow {
-            is_internal: ReservedKeyspace::is_reserved_lock(&name),
+            is_internal: Namespace::parse_lock_name(&name).is_some(),
             name: excerpt(name.as_bytes()),
             holders: named(&holders),
             waiters: named(&waiters),

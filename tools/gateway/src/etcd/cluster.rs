@@ -38,8 +38,7 @@ use super::{
 use crate::server::registry::Registry;
 
 /// The TTL is how long a dead gateway stays in the member list.
-const REGISTRY: Registry =
-    Registry { role: "an etcd member", lock: "streams/gateways", ttl: Duration::from_secs(60) };
+const REGISTRY: Registry = Registry { role: "an etcd member", lock: "etcd", ttl: Duration::from_secs(60) };
 /// Timeout for broker requests in calls that can also be served without the brokers.
 const BROKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// etcd's alarm type for a full disk.

@@ -5,6 +5,7 @@ use sequor_client::{
     CallError, KvError, TailError,
     core::SubscriptionFailure,
     protocol::{InvalidRequestPart, Rejection, TopicError},
+    stored::DecodeError,
 };
 
 pub(super) use super::wire::error::{ErrorFields, KafkaError, Result};
@@ -74,8 +75,17 @@ impl From<CallError> for KafkaError {
     }
 }
 
+impl From<DecodeError> for KafkaError {
+    fn from(error: DecodeError) -> Self {
+        Self::logged(ResponseError::UnknownServerError, error.to_string())
+    }
+}
+
 impl From<KvError> for KafkaError {
     fn from(error: KvError) -> Self {
+        if let KvError::Decode(error) = error {
+            return error.into();
+        }
         match error.rejection() {
             Some(rejection) => rejection.clone().into(),
             None => Self::new(ResponseError::RequestTimedOut, error_chain(&error)),

@@ -14,8 +14,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::server::{error_response::error_chain, registry::Registry};
 
 /// The TTL is how long clients are still directed to a dead gateway.
-const REGISTRY: Registry =
-    Registry { role: "a Kafka broker", lock: "streams/kafka/gateways", ttl: Duration::from_secs(3) };
+const REGISTRY: Registry = Registry { role: "a Kafka broker", lock: "kafka", ttl: Duration::from_secs(3) };
 /// Backoff after a failure to read the registrations.
 const BACKOFF: Duration = Duration::from_secs(1);
 

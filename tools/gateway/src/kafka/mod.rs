@@ -9,6 +9,7 @@
 //! | `topics/` | metadata and administration |
 //! | `groups/` | consumer groups and committed offsets |
 //! | `gateways.rs` | the gateways as Kafka's brokers |
+//! | `stored.rs` | the kinds of keys and their values |
 //! | `user.rs` | principals and their permissions |
 //!
 //! A Kafka topic is a sequor topic with one partition. All state is in the cluster, so any gateway can crash.
@@ -23,6 +24,7 @@ mod gateways;
 mod groups;
 mod list_offsets;
 mod produce;
+mod stored;
 mod topics;
 mod user;
 mod wire;
@@ -72,6 +74,7 @@ impl KafkaServer {
             tokio::join!(
                 shared.gateways.follow(&client),
                 shared.coordinator.run(),
+                stored::verify_periodically(&client),
                 produce::expiry::run(&client)
             )
         });

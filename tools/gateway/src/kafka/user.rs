@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
 use sequor_client::{
-    Client, KeyRange, Kv, RangeQuery,
-    protocol::{ACL_PREFIX, AclPermission, AclRule, TopicAccess},
+    Client, Kv, RangeQuery,
+    protocol::{AclPermission, AclRule, TopicAccess, stored::kinds},
 };
 use tokio::sync::Semaphore;
 
@@ -82,7 +82,7 @@ impl Users {
         let Some(name) = &user.name else {
             return Ok(Permissions { user: "".into(), granted: vec![AclPermission::Everything] });
         };
-        let keys = KeyRange::prefix([ACL_PREFIX, name.as_bytes(), b"\0"].concat());
+        let keys = kinds::ACL_RULE.range(name);
         let stored = self.gateway.kv.all(RangeQuery::new(keys).keys_only()).await?.page.items;
         let rules = stored.iter().filter_map(|item| Some(AclRule::from_key(&item.key)?.1));
         let mut granted: Vec<_> = rules.flat_map(|rule| rule.permissions()).collect();

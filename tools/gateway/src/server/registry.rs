@@ -2,10 +2,16 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use sequor_client::{Client, KeyRange, KvError, reserved_keys::reserved_prefix};
+use sequor_client::{
+    Client, KeyRange, KvError,
+    stored::{Namespace, kinds},
+};
 use tokio::{sync::oneshot, time::sleep};
 
 use super::error_response::error_chain;
+
+/// The namespace of the gateways' keys and locks.
+pub(crate) const NAMESPACE: Namespace = Namespace::new("gateway");
 
 /// Number of slots of the lock, and thus the maximum number of gateways.
 const GATEWAYS_MAX: usize = 1000;
@@ -17,6 +23,7 @@ const ATTEMPTS_PER_TTL: u32 = 6;
 pub(crate) struct Registry {
     /// What a gateway is to the clients of that protocol, such as "an etcd member".
     pub(crate) role: &'static str,
+    /// The name of the lock within [`NAMESPACE`].
     pub(crate) lock: &'static str,
     /// How long a dead gateway stays registered.
     pub(crate) ttl: Duration,
@@ -29,7 +36,11 @@ impl Registry {
         tokio::spawn(async move {
             let mut attempted = Some(attempted);
             loop {
-                let slot = client.lock(self.lock).allow_reserved_name().slots(GATEWAYS_MAX).ttl(self.ttl);
+                let slot = client
+                    .lock(NAMESPACE.lock_name(self.lock))
+                    .allow_reserved_name()
+                    .slots(GATEWAYS_MAX)
+                    .ttl(self.ttl);
                 let slot = slot.value(address.clone()).acquire().await;
                 if let (Some(_), Err(error)) = (attempted.take(), &slot) {
                     let (role, error) = (self.role, error_chain(error));
@@ -48,7 +59,7 @@ impl Registry {
 
     /// Returns the addresses of the registered gateways, oldest first.
     pub(crate) async fn addresses(self, client: &Client) -> Result<Vec<String>, KvError> {
-        let holders = client.holders(self.lock).await?;
+        let holders = client.holders(&NAMESPACE.lock_name(self.lock)).await?;
         let addresses = holders.iter().map(|holder| String::from_utf8_lossy(&holder.value).into_owned());
         // A gateway that was killed and restarted holds two slots until the old one expires.
         let mut seen = BTreeSet::new();
@@ -57,6 +68,6 @@ impl Registry {
 
     /// Returns the keys that change when a gateway joins or leaves.
     pub(crate) fn keys(self) -> KeyRange {
-        KeyRange::prefix(reserved_prefix("lock", self.lock))
+        kinds::LOCK_ENTRY.range(&NAMESPACE.lock_name(self.lock))
     }
 }

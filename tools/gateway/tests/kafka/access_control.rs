@@ -48,7 +48,7 @@ async fn each_request_needs_the_documented_rules() {
     let context = cluster.dir().add_client("gateway", CertificateValidity::default()).unwrap();
     let args = [&KAFKA_LISTEN[..], &["--context", context.to_str().unwrap()]].concat();
     let (gateway, _, admin) = start_with_tokens(&cluster, TOKENS, &args).await;
-    admin.allow("gateway", &rules("impersonate shop, write keys:streams/, lock streams/*")).await.unwrap();
+    admin.allow("gateway", &rules("impersonate shop, gateway *")).await.unwrap();
     admin.allow("gateway", &rules("read state, topic-group kafka/*, append producer:kafka/*")).await.unwrap();
     admin.create_topic("secret", TopicRetention::Log).await.unwrap();
     let grant = async |text| admin.allow("shop", &rules(text)).await.unwrap();

@@ -4,12 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sequor_client::{
-    Compare, CompareOp, KeyRange, KeyValue, Kv, KvError, Lease, Op, RangeQuery, Transaction,
+    Compare, CompareOp, KeyRange, Kv, KvError, Lease, Op, RangeQuery, Transaction,
     protocol::SessionPurpose,
-    reserved_keys::{is_valid_name, reserved_prefix},
+    stored::{DecodeError, StoredValue as _, is_valid_name},
 };
 
-use super::{Migrator, MigratorError, RegisteredDatabase, parse_decimal};
+use super::{
+    Migrator, MigratorError, RegisteredDatabase,
+    keys::{INSTANCE, MIN_VERSION, MinVersion},
+    parse_decimal,
+};
 
 impl Migrator {
     /// Registers a running instance of application version `version` for the lifetime of the returned lease. Scripts
@@ -29,7 +33,7 @@ impl Migrator {
             if version < min_version {
                 return Err(MigratorError::TooOld { version, min_version });
             }
-            let live = self.version_key(&format!("live\0{version:020}\0{:016x}", lease.id().0));
+            let live = INSTANCE.subkey(&self.name, format!("{version:020}\0{:016x}", lease.id().0));
             let live = Op::put(live, "").with_lease(lease.id());
             if kv.transact(Transaction::new().when(unchanged).then(live)).await?.failed_compare.is_none() {
                 return Ok(lease);
@@ -43,12 +47,13 @@ impl Migrator {
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
     pub async fn versions(&self) -> Result<Vec<(u64, usize)>, KvError> {
-        let prefix = self.version_key("live\0");
+        let prefix = INSTANCE.key(&self.name);
         let live =
             self.client.kv().all(RangeQuery::new(KeyRange::prefix(prefix.clone())).keys_only()).await?;
         let mut versions: Vec<(u64, usize)> = Vec::new();
         for item in &live.page.items {
-            let version = item.key.get(prefix.len()..prefix.len() + 20).and_then(parse_decimal).unwrap_or(0);
+            let version = item.key.get(prefix.len()..prefix.len() + 20).and_then(parse_decimal);
+            let version = version.ok_or_else(|| DecodeError::malformed(&item.key))?;
             match versions.last_mut().filter(|last| last.0 == version) {
                 Some(last) => last.1 += 1,
                 None => versions.push((version, 1)),
@@ -60,45 +65,25 @@ impl Migrator {
     /// Returns the minimum version that may start, and a compare that succeeds unless the minimum has been raised
     /// since.
     async fn min_version(&self, kv: &Kv) -> Result<(u64, Compare), KvError> {
-        let keys = KeyRange::prefix(self.version_key("least\0"));
+        let keys = MIN_VERSION.range(&self.name);
         let (all, mut min_version) = (kv.all(RangeQuery::new(keys.clone())).await?, 0);
         for item in all.page.items {
-            min_version = min_version.max(parse_value(&item).ok_or(KvError::Unreadable { key: item.key })?);
+            min_version = min_version.max(MinVersion::decode(&item)?.0);
         }
         Ok((min_version, Compare::Modified(keys, CompareOp::Less, all.revision.plus(1))))
     }
 
     /// Returns the key that stores the minimum version that a script requires in `database`.
     pub(super) fn min_version_key(&self, rank: u64, database: &RegisteredDatabase) -> Bytes {
-        self.version_key(&format!("least\0{}\0{rank:020}", database.hex_id()))
-    }
-
-    /// Reads the counter in `key` (0 if absent), and returns it with a compare that succeeds unless the key has been
-    /// written since.
-    pub(super) async fn read_counter(&self, kv: &Kv, key: Bytes) -> Result<(u64, Compare), KvError> {
-        Ok(match kv.get(key.clone()).await? {
-            Some(found) => {
-                let unchanged = Compare::Modified(KeyRange::One(key), CompareOp::Equal, found.modified);
-                (parse_value(&found).ok_or(KvError::Unreadable { key: found.key })?, unchanged)
-            }
-            None => (0, Compare::absent(key)),
-        })
+        MIN_VERSION.subkey(&self.name, format!("{}\0{rank:020}", database.hex_id()))
     }
 
     /// Returns a compare that succeeds if no version older than `min_version` is running.
     pub(super) fn no_version_below(&self, min_version: u64) -> Compare {
         let older = KeyRange::between(
-            self.version_key("live\0"),
-            self.version_key(&format!("live\0{min_version:020}")),
+            INSTANCE.key(&self.name),
+            INSTANCE.subkey(&self.name, format!("{min_version:020}")),
         );
         Compare::Version(older, CompareOp::Equal, 0)
     }
-
-    pub(super) fn version_key(&self, rest: &str) -> Bytes {
-        [&reserved_prefix("version", &self.name)[..], rest.as_bytes()].concat().into()
-    }
-}
-
-fn parse_value(item: &KeyValue) -> Option<u64> {
-    parse_decimal(item.value.as_ref()?)
 }

@@ -3,9 +3,17 @@
 use std::{collections::BTreeSet, fmt};
 
 use bytes::Bytes;
-use sequor_client::{KeyRange, KeyValue, KvError, RangeQuery, protocol::Token};
+use sequor_client::{
+    KeyRange, KeyValue, KvError, RangeQuery,
+    protocol::Token,
+    stored::{DecodeError, StoredValue as _},
+};
 
-use super::{Migration, Migrator, parse_decimal};
+use super::{
+    Migration, Migrator,
+    keys::{APPLIED, DATABASE, STARTED, StoredDatabase},
+    parse_decimal,
+};
 
 /// Identifies a database. Only the ID is unique: two databases can share an address, and one database can have several.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,16 +43,16 @@ impl Migrator {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Unreadable`] if an entry cannot be
+    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if an entry cannot be
     /// decoded.
     pub async fn databases(&self) -> Result<Vec<(RegisteredDatabase, Token)>, KvError> {
-        let all = self.client.kv().all(RangeQuery::new(KeyRange::prefix(self.key("database\0")))).await?;
-        let known = |item: &KeyValue| {
-            let (address, token) = postcard::from_bytes(item.value.as_ref()?).ok()?;
-            Some((RegisteredDatabase { id: parse_database_id(&item.key)?, address }, Token(token)))
+        let items = self.client.kv().all(RangeQuery::new(DATABASE.range(&self.name))).await?.page.items;
+        let decode = |item: &KeyValue| {
+            let id = parse_database_id(&item.key).ok_or_else(|| DecodeError::malformed(&item.key))?;
+            let StoredDatabase { address, runner_token } = StoredDatabase::decode(item)?;
+            Ok((RegisteredDatabase { id, address }, runner_token))
         };
-        let items = all.page.items.into_iter();
-        items.map(|item| known(&item).ok_or(KvError::Unreadable { key: item.key })).collect()
+        items.iter().map(decode).collect()
     }
 
     /// Returns the ranks of the scripts that were started in `database` and not reverted. With `None`, considers all
@@ -52,17 +60,17 @@ impl Migrator {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Unreadable`] if a key is malformed.
+    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if a key is malformed.
     pub async fn started_ranks(
         &self,
         database: Option<&RegisteredDatabase>,
     ) -> Result<BTreeSet<u64>, KvError> {
-        let prefix =
-            self.key(&format!("place\0{}", database.map(RegisteredDatabase::hex_id).unwrap_or_default()));
+        let prefix = APPLIED.subkey(&self.name, database.map(RegisteredDatabase::hex_id).unwrap_or_default());
         let all = self.client.kv().all(RangeQuery::new(KeyRange::prefix(prefix)).keys_only()).await?;
         let items = all.page.items.into_iter();
-        let rank =
-            |item: KeyValue| parse_decimal(last_part(&item.key)).ok_or(KvError::Unreadable { key: item.key });
+        let rank = |item: KeyValue| {
+            parse_decimal(last_part(&item.key)).ok_or_else(|| DecodeError::malformed(&item.key).into())
+        };
         items.map(rank).collect()
     }
 
@@ -70,7 +78,7 @@ impl Migrator {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Unreadable`] if a key refers to an
+    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if a key refers to an
     /// unregistered database.
     pub async fn started_in(&self, migration: &Migration) -> Result<Vec<RegisteredDatabase>, KvError> {
         let started = RangeQuery::new(KeyRange::prefix(self.started_prefix(migration.rank))).keys_only();
@@ -78,23 +86,23 @@ impl Migrator {
         let known = self.databases().await?;
         let identity = |item: KeyValue| {
             let found = known.iter().find(|(known, _)| Some(known.id) == parse_database_id(&item.key));
-            found.map(|(known, _)| known.clone()).ok_or(KvError::Unreadable { key: item.key })
+            found.map(|(known, _)| known.clone()).ok_or_else(|| DecodeError::malformed(&item.key).into())
         };
         started.into_iter().map(identity).collect()
     }
 
     pub(super) fn database_key(&self, database: &RegisteredDatabase) -> Bytes {
-        self.key(&format!("database\0{}", database.hex_id()))
+        DATABASE.subkey(&self.name, database.hex_id())
     }
 
     pub(super) fn applied_key(&self, rank: u64, database: &RegisteredDatabase) -> Bytes {
-        self.key(&format!("place\0{}\0{rank:020}", database.hex_id()))
+        APPLIED.subkey(&self.name, format!("{}\0{rank:020}", database.hex_id()))
     }
 
     /// Returns the prefix of the keys that record in which databases a script was started. Any such key makes the
     /// script immutable.
     pub(super) fn started_prefix(&self, rank: u64) -> Bytes {
-        self.key(&format!("begun\0{rank:020}\0"))
+        STARTED.subkey(&self.name, format!("{rank:020}\0"))
     }
 
     /// Returns the key that records that a script was started in `database`, which makes the script immutable.

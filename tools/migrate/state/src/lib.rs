@@ -1,24 +1,12 @@
 //! Schema migrations: scripts that are applied in the same order to all databases, by one runner at a time.
 //!
-//! ```text
-//!   \0migration\0NAME\0cluster          -> the IDs of this cluster and of those that it was restored from
-//!   \0migration\0NAME\0next             -> number of scripts ever published: the next RANK
-//!   \0migration\0NAME\0script\0RANK     -> MigrationScript, in publication order (see `chunked_value.rs`)
-//!   \0migration\0NAME\0database\0ID     -> its last address, and the fencing token of its last runner
-//!   \0migration\0NAME\0place\0ID\0RANK  ->               the script may be partly or fully applied to the database
-//!   \0migration\0NAME\0begun\0RANK\0ID  ->               the script is immutable because of this database
-//!   \0migration\0NAME\0event\0…         -> MigrationEvent (see `job_event_log.rs`)
-//!   \0version\0NAME\0least\0ID\0RANK    -> the minimum application version that works with this database
-//!   \0version\0NAME\0live\0VERSION\0ID  ->               an instance runs this version; attached to its lease
-//!   lock migration/NAME                 held by the runner
-//! ```
-//!
 //! The cluster stores the scripts and their order. Each database is the source of truth for what was applied to it: the
 //! runner records that in the script's own transaction, together with its fencing token, so a superseded runner cannot
 //! commit (Kleppmann, "Designing Data-Intensive Applications", chapter 8).
 //!
 //! | file | contents |
 //! |---|---|
+//! | `keys.rs` | the kinds of keys |
 //! | `script.rs` | scripts and migration events |
 //! | `database_registry.rs` | the registered databases, and the scripts applied to each |
 //! | `runner.rs` | the runner, which holds the migration lock |
@@ -26,6 +14,7 @@
 
 mod app_versions;
 mod database_registry;
+mod keys;
 mod runner;
 mod script;
 
@@ -33,10 +22,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sequor_client::{
-    CallError, Client, Compare, CompareOp, KeyRange, KeyValue, KvError, LockError, Op, RangeQuery,
+    CallError, Client, Compare, CompareOp, KeyRange, KeyValue, Kv, KvError, LockError, Op, RangeQuery,
     Transaction,
     protocol::{ClusterId, limits::NAME_BYTES_MAX},
-    reserved_keys::{is_valid_name, reserved_prefix},
+    stored::{Counter, DecodeError, StoredValue as _, is_valid_name},
 };
 use sequor_jobs::{
     chunked_value::{self, CHUNKED_VALUE_BYTES_MAX},
@@ -44,8 +33,10 @@ use sequor_jobs::{
 };
 use thiserror::Error;
 
+use self::keys::{CLUSTERS, ClusterLineage, EVENT, NEXT_RANK, SCRIPT};
 pub use self::{
     database_registry::RegisteredDatabase,
+    keys::{NAMESPACE, STORED_TYPES},
     runner::MigrationRunner,
     script::{Migration, MigrationEvent, MigrationScript},
 };
@@ -179,10 +170,10 @@ impl Migrator {
         let (kv, mut added) = (self.client.kv(), 0);
         // Read the script counter before the list of scripts. If the counter is unchanged at commit, the list was
         // complete.
-        let mut next = self.read_counter(&kv, self.key("next")).await?;
+        let mut next = self.read_next_rank(&kv).await?;
         let mut published = self.migrations().await?;
         for script in scripts {
-            let value = postcard::to_stdvec(script).expect("a script is serializable");
+            let value = script.encode();
             if value.len() > CHUNKED_VALUE_BYTES_MAX {
                 return Err(MigratorError::TooLong { script: script.name.clone(), bytes: value.len() });
             }
@@ -203,7 +194,7 @@ impl Migrator {
                     match published.iter_mut().find(|existing| existing.rank == rank) {
                         Some(existing) => *existing = now,
                         None => {
-                            let key = KeyRange::One(self.key("next"));
+                            let key = KeyRange::One(NEXT_RANK.key(&self.name));
                             next = (rank + 1, Compare::Modified(key, CompareOp::Equal, revision));
                             published.push(now);
                             added += 1;
@@ -212,7 +203,7 @@ impl Migrator {
                     break;
                 }
                 // Another client has published a script, or started this one, concurrently.
-                next = self.read_counter(&kv, self.key("next")).await?;
+                next = self.read_next_rank(&kv).await?;
                 published = self.migrations().await?;
                 let existing = published.iter().find(|existing| existing.script.name == script.name);
                 if let Some(existing) =
@@ -239,7 +230,7 @@ impl Migrator {
     ) -> Option<ScriptPublishPlan> {
         let Some(existing) = published.iter().find(|existing| existing.script.name == script.name) else {
             let (rank, unchanged) = next.clone();
-            let increment = Some(Op::put(self.key("next"), (rank + 1).to_string()));
+            let increment = Some(Op::put(NEXT_RANK.key(&self.name), Counter(rank + 1).encode()));
             return Some(ScriptPublishPlan {
                 rank,
                 conditions: Transaction::new().when(unchanged),
@@ -270,19 +261,17 @@ impl Migrator {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Unreadable`] if a script cannot be
+    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if a script cannot be
     /// decoded.
     pub async fn migrations(&self) -> Result<Vec<Migration>, KvError> {
         let kv = self.client.kv();
-        let all = kv.all(RangeQuery::new(KeyRange::prefix(self.key("script\0")))).await?;
-        let first = self.key("script\0").len();
+        let all = kv.all(RangeQuery::new(SCRIPT.range(&self.name))).await?;
         let migration = |(item, value): (KeyValue, Bytes)| {
-            let rank = item.key.get(first..).and_then(parse_decimal);
-            match (rank, postcard::from_bytes(&value)) {
-                (Some(rank), Ok(script)) => Ok(Migration { rank, script, revision: item.modified }),
-                // Skipping an unreadable script would apply the others out of order.
-                _ => Err(KvError::Unreadable { key: item.key }),
-            }
+            let rank = SCRIPT.parse(&item.key).and_then(|(_, suffix)| parse_decimal(suffix));
+            let rank = rank.ok_or_else(|| DecodeError::malformed(&item.key))?;
+            let script =
+                MigrationScript::from_bytes(&value).map_err(|kind| DecodeError { key: item.key, kind })?;
+            Ok(Migration { rank, script, revision: item.modified })
         };
         chunked_value::reassemble(all.page.items)?.into_iter().map(migration).collect()
     }
@@ -293,7 +282,7 @@ impl Migrator {
     ///
     /// Returns [`KvError`] if the events cannot be read.
     pub async fn events(&self) -> Result<Vec<JobLedgerEntry<MigrationEvent>>, KvError> {
-        MigrationEventReader { migrator: self.clone(), next_key: self.key("event\0") }.read().await
+        MigrationEventReader { migrator: self.clone(), next_key: EVENT.key(&self.name) }.read().await
     }
 
     /// Returns a reader for the events that are recorded from now on.
@@ -302,8 +291,8 @@ impl Migrator {
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
     pub async fn event_reader(&self) -> Result<MigrationEventReader, KvError> {
-        let first = self.key("event\0");
-        let newest = RangeQuery::new(job_event_log::keys(&first)).descending().keys_only().limit(1);
+        let first = EVENT.key(&self.name);
+        let newest = RangeQuery::new(EVENT.range(&self.name)).descending().keys_only().limit(1);
         let newest = self.client.kv().all(newest).await?.page.items.pop();
         Ok(MigrationEventReader {
             migrator: self.clone(),
@@ -352,26 +341,43 @@ impl Migrator {
             .value(runner.clone())
             .acquire()
             .await?;
-        let (own, key) = (self.client.config().cluster, self.key("cluster"));
-        let existing = lock.kv().get(key.clone()).await?.and_then(|found| found.value).unwrap_or_default();
-        let mut earlier_clusters: Vec<_> = existing.as_chunks().0.iter().copied().map(ClusterId).collect();
-        if earlier_clusters.pop_if(|newest| *newest == own).is_none() {
-            lock.kv().put(key, [&existing[..], &own.0].concat()).await?;
-        }
-        let ledger = JobLedger::new(self.key("event\0"));
+        let earlier_clusters = self.register_cluster(lock.kv()).await?;
+        let ledger = JobLedger::new(EVENT.key(&self.name));
         Ok(MigrationRunner { migrator: self.clone(), earlier_clusters, lock, ledger, runner })
     }
 
-    fn lock_name(&self) -> String {
-        format!("migration/{}", self.name)
+    /// Adds this cluster to the lineage of the migration set, and returns the earlier clusters.
+    async fn register_cluster(&self, kv: &Kv) -> Result<Vec<ClusterId>, KvError> {
+        let own = self.client.config().cluster;
+        let stored = kv.get(CLUSTERS.key(&self.name)).await?;
+        let ClusterLineage(mut clusters) =
+            stored.as_ref().map(ClusterLineage::decode).transpose()?.unwrap_or_default();
+
+        if clusters.pop_if(|newest| *newest == own).is_none() {
+            kv.put(CLUSTERS.key(&self.name), ClusterLineage([&clusters[..], &[own]].concat()).encode())
+                .await?;
+        }
+        Ok(clusters)
     }
 
-    fn key(&self, rest: &str) -> Bytes {
-        [&reserved_prefix("migration", &self.name)[..], rest.as_bytes()].concat().into()
+    /// Returns the rank of the next new script, and a compare that succeeds unless one has been published since.
+    async fn read_next_rank(&self, kv: &Kv) -> Result<(u64, Compare), KvError> {
+        let key = NEXT_RANK.key(&self.name);
+        Ok(match kv.get(key.clone()).await? {
+            Some(item) => (
+                Counter::decode(&item)?.0,
+                Compare::Modified(KeyRange::One(key), CompareOp::Equal, item.modified),
+            ),
+            None => (0, Compare::absent(key)),
+        })
+    }
+
+    fn lock_name(&self) -> String {
+        NAMESPACE.lock_name(&self.name)
     }
 
     fn script_key(&self, rank: u64) -> Bytes {
-        self.key(&format!("script\0{rank:020}"))
+        SCRIPT.subkey(&self.name, format!("{rank:020}"))
     }
 }
 
@@ -398,7 +404,7 @@ impl MigrationEventReader {
     ///
     /// Returns [`KvError`] if the events cannot be read. The next call continues at the same position.
     pub async fn read(&mut self) -> Result<Vec<JobLedgerEntry<MigrationEvent>>, KvError> {
-        let unread = job_event_log::keys(&self.migrator.key("event\0")).remaining_from(&self.next_key, false);
+        let unread = EVENT.range(&self.migrator.name).remaining_from(&self.next_key, false);
         let events = job_event_log::events(&self.migrator.client.kv(), unread).await?;
         if let Some((key, _)) = events.last() {
             self.next_key = key_after(key);

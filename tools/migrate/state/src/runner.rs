@@ -3,10 +3,14 @@
 use sequor_client::{
     CallError, Compare, CompareOp, KeyRange, Lock, LockError, Op, Transaction,
     protocol::{ClusterId, Token},
+    stored::StoredValue as _,
 };
 use sequor_jobs::job_event_log::JobLedger;
 
-use super::{Migration, MigrationEvent, Migrator, MigratorError, RegisteredDatabase, key_after};
+use super::{
+    Migration, MigrationEvent, Migrator, MigratorError, RegisteredDatabase, key_after,
+    keys::{MinVersion, StoredDatabase},
+};
 
 /// The holder of the migration lock, which records the progress of migrations. Created by [`Migrator::acquire`].
 #[derive(Debug)]
@@ -54,8 +58,7 @@ impl MigrationRunner {
     }
 
     fn register_op(&self, database: &RegisteredDatabase) -> Op {
-        let value = postcard::to_stdvec(&(&database.address, self.token().0))
-            .expect("a string and an integer are serializable");
+        let value = StoredDatabase { address: database.address.clone(), runner_token: self.token() }.encode();
         Op::put(self.migrator.database_key(database), value)
     }
 
@@ -155,8 +158,9 @@ impl MigrationRunner {
     ) -> Vec<Op> {
         let (migrator, rank) = (&self.migrator, migration.rank);
         let marks = [migrator.applied_key(rank, database), migrator.started_key(rank, database)];
-        let needs = min_version
-            .map(|min_version| Op::put(migrator.min_version_key(rank, database), min_version.to_string()));
+        let needs = min_version.map(|min_version| {
+            Op::put(migrator.min_version_key(rank, database), MinVersion(min_version).encode())
+        });
         marks
             .into_iter()
             .map(|key| Op::put(key, ""))

@@ -15,6 +15,10 @@ pub struct MigrationScript {
     pub down: Option<String>,
 }
 
+impl StoredValue for MigrationScript {
+    const FORMAT: u8 = 1;
+}
+
 impl MigrationScript {
     /// Returns a checksum of the up script that ignores line endings and trailing whitespace.
     #[must_use]
@@ -95,6 +99,10 @@ pub enum MigrationEvent {
     },
 }
 
+impl StoredValue for MigrationEvent {
+    const FORMAT: u8 = 1;
+}
+
 impl MigrationEvent {
     /// Returns the script name and the database that the event refers to.
     #[must_use]
@@ -120,8 +128,4 @@ mod tests {
         assert_eq!(digest("SELECT 1;\nSELECT 2;"), digest("SELECT 1; \r\nSELECT 2;\r\n\r\n"));
         assert_ne!(digest("SELECT 1;"), digest("SELECT  1;"));
     }
-}
-
-impl StoredValue for MigrationEvent {
-    const FORMAT: u8 = 1;
 }

@@ -126,7 +126,7 @@ fn script_can_exceed_the_transaction_size_limit() {
         let keys = async || {
             let all = client
                 .kv()
-                .all(RangeQuery::new(KeyRange::prefix("\0migration\0shop\0script")).keys_only())
+                .all(RangeQuery::new(KeyRange::prefix("\0migrate\0script\0shop\0")).keys_only())
                 .await;
             all.unwrap().page.items.len()
         };

@@ -48,9 +48,11 @@ Rules:
   ids orders                    allocate unique IDs
   job nightly                   run this job
   migrate shop                  publish and run these schema migrations
-  capture orders                run this capture
+  capture orders                run this capture, together with `append producer:capture/orders`
   reboot-lock fleet             reboot machines of this fleet
-  cron                          change schedules, and run a cron worker
+  cron nightly                  change this schedule. A cron worker needs `cron *`
+  gateway *                     store the state of a gateway
+  example.billing eu            use this object of a third-party extension, whose namespace has a dot
   impersonate shop-*            send requests on behalf of these principals, as a gateway does
 
 A name that ends with * matches all names with that prefix.
@@ -83,7 +85,7 @@ Examples:
         /// The name in the client's certificate.
         client: String,
         /// The rules, separated by commas.
-        #[arg(required = true, value_delimiter = ',', value_parser = parse_rule)]
+        #[arg(required = true, value_delimiter = ',', value_parser = parse_new_rule)]
         rules: Vec<AclRule>,
     },
     /// Revoke ACL rules from a client, effective from its next request.
@@ -159,8 +161,25 @@ struct AclRuleJson<'a> {
     rule: String,
 }
 
+/// The namespaces of sequor's own features.
+const NAMESPACES: [&str; 9] =
+    ["lock", "group", "ids", "job", "cron", "reboot-lock", "migrate", "capture", "gateway"];
+
 fn parse_rule(text: &str) -> Result<AclRule, String> {
-    text.trim().parse().map_err(|error: sequor_client::protocol::ParseAclRuleError| error.to_string())
+    text.trim().parse::<AclRule>().map_err(|error| error.to_string())
+}
+
+/// Parses a rule to grant. The brokers accept any namespace, so a misspelt one would silently grant nothing useful.
+fn parse_new_rule(text: &str) -> Result<AclRule, String> {
+    match parse_rule(text)? {
+        AclRule::Use { namespace, .. } if !namespace.contains('.') && !NAMESPACES.contains(&&*namespace) => {
+            Err(format!(
+                "`{namespace}` is not a namespace of sequor: {}. That of a third-party extension contains a dot",
+                NAMESPACES.join(", ")
+            ))
+        }
+        rule => Ok(rule),
+    }
 }
 
 pub(crate) async fn run(
@@ -254,8 +273,8 @@ async fn history(
         match format {
             OutputFormat::Json => output.push_json(&audited),
             OutputFormat::Table => {
-                let AuditEntry { at_ms, client, change, target: of, gateway } = audited;
-                let client = gateway.map_or(client.clone(), |gateway| format!("{client} through {gateway}"));
+                let AuditEntry { at_ms, client, change, target: of, impersonator } = audited;
+                let client = impersonator.map_or(client.clone(), |proxy| format!("{client} through {proxy}"));
                 table.row(
                     RowStyle::Plain,
                     [humanize::format_timestamp(at_ms), sanitize(&client), sanitize(&change), sanitize(&of)],

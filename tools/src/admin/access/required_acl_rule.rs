@@ -28,7 +28,7 @@ const RULE_TEMPLATES: &[(&str, &[&str])] = &[
     ("ids", &["ids {name}"]),
     ("consumer run", &["group {group}"]),
     ("reboot-lock take", &["reboot-lock {fleet}"]),
-    ("cron add", &["cron"]),
+    ("cron add", &["cron {name}"]),
     ("producer list", &["read state"]),
     ("access history", &["read state"]),
     ("trim", &["admin"]),

@@ -5,9 +5,9 @@
 //!
 //! Every finding includes advice. A transient finding, such as an election, disappears by the next check.
 
-mod cdc_captures;
 mod connections;
 pub(crate) mod disk_space;
+mod extensions;
 mod finding;
 mod groups;
 mod jobs;
@@ -77,6 +77,10 @@ pub(crate) struct CheckArgs {
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = duration)]
     group_wait: Duration,
 
+    /// Decode all values in reserved keys, instead of the first 1,000 of each type. The time grows with their number.
+    #[arg(long)]
+    all_values: bool,
+
     /// Output format.
     #[arg(short, long, default_value = "table")]
     output: OutputFormat,
@@ -140,13 +144,12 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
                 later.retain(|row| !rejected.contains_key(&row.id));
                 findings.extend(check_apply_lag(&later, commit_index));
             }
-            // Jobs, groups and captures can only be read from a leader.
+            // Stored state can only be read from a leader.
             if has_leader {
-                match check_workloads(&client, args).await {
-                    Ok(found) => findings.extend(found),
-                    // The findings about the brokers already explain this error.
-                    Err(_) if !findings.is_empty() => {}
-                    Err(error) => return Err(error),
+                let result = check_stored_state(&client, args, &mut findings).await;
+                // Any finding may explain the error, and is more useful.
+                if findings.iter().all(|finding| finding.level == Severity::Ok) {
+                    result?;
                 }
             }
             healthy_summary(&rows) + &describe_relays(&client.health().borrow().relays)
@@ -174,18 +177,28 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
     Ok(CheckReport::new(summary, findings))
 }
 
-/// Checks jobs, consumer groups and captures.
-async fn check_workloads(client: &Client, args: &CheckArgs) -> Result<Vec<Finding>, CliError> {
-    let groups = groups::check(client, args.group_wait);
-    match tokio::try_join!(jobs::check(client), groups, cdc_captures::check(client)) {
-        Ok((jobs, groups, captures)) => Ok([jobs, groups, captures].concat()),
+/// Checks stored values, jobs, consumer groups and extensions. If one check fails, the others still add findings.
+async fn check_stored_state(
+    client: &Client,
+    args: &CheckArgs,
+    findings: &mut Vec<Finding>,
+) -> Result<(), CliError> {
+    let results = tokio::join!(
+        extensions::check_values(client, args.all_values),
+        jobs::check(client),
+        groups::check(client, args.group_wait),
+        extensions::check_health(client),
+    );
+    let results = <[_; 4]>::from(results).map(|result| result.map(|found| findings.extend(found)));
+
+    match results.into_iter().collect() {
         // Replace the brokers' error, which names only the ACL rule that the first request lacks, with one that names
         // the rule for the whole check.
         Err(CliError::Message { exit: CliExitCode::NotAllowed, .. }) => Err(CliExitCode::NotAllowed.because(
             "this client may not read the status of jobs and groups. An administrator can allow it with `sequor \
              access grant NAME 'read state'`",
         )),
-        Err(error) => Err(error),
+        result => result,
     }
 }
 
@@ -501,8 +514,13 @@ mod tests {
 
     use super::*;
 
-    const ARGS: CheckArgs =
-        CheckArgs { expiry_days: 30, disk_free: 10, group_wait: Duration::ZERO, output: OutputFormat::Table };
+    const ARGS: CheckArgs = CheckArgs {
+        all_values: false,
+        expiry_days: 30,
+        disk_free: 10,
+        group_wait: Duration::ZERO,
+        output: OutputFormat::Table,
+    };
 
     /// Returns the rows of three brokers, with broker 1 as the leader. The brokers in `unreachable` are unreachable.
     fn rows(unreachable: &[u64]) -> Vec<BrokerStatusRow> {

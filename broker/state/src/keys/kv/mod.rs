@@ -31,7 +31,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use imbl::{OrdMap, Vector};
 use sequor_injected_bugs::inject_bug;
-use sequor_protocol::{ACL_PREFIX, KeyRange, ProducerId, Rejection, Revision, limits::BULK_DELETION_KEYS};
+use sequor_protocol::{
+    KeyRange, ProducerId, Rejection, Revision,
+    limits::BULK_DELETION_KEYS,
+    stored::{KeyKind, kinds},
+};
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
@@ -101,9 +105,9 @@ impl KeyWrite {
     fn changes_acl(&self) -> bool {
         match self {
             Self::Put { key, .. } | Self::Delete { keys: KeyRange::One(key), .. } => {
-                key.starts_with(ACL_PREFIX)
+                kinds::ACL_RULE.contains(key)
             }
-            Self::Delete { keys, .. } => KeyRange::prefix(ACL_PREFIX).intersection(keys).is_some(),
+            Self::Delete { keys, .. } => kinds::ACL_RULE.all().intersection(keys).is_some(),
         }
     }
 }
@@ -450,7 +454,7 @@ impl KvView {
     }
 
     fn rebuild_acl(&mut self) {
-        self.acl = Arc::new(AclTable::read(self.iter_live_from(ACL_PREFIX).map(|(key, _)| key)));
+        self.acl = Arc::new(AclTable::read(self.iter_live(kinds::ACL_RULE).map(|(key, _)| key)));
         self.quota_usage = QuotaUsage::compute(
             self.acl.key_quotas().map(|(_, keys, _)| keys),
             &self.live,
@@ -594,8 +598,25 @@ impl KvView {
     }
 
     /// Iterates over the keys from `from` on in ascending order, with their current versions.
-    pub(crate) fn iter_live_from(&self, from: &[u8]) -> impl Iterator<Item = (Bytes, KeyVersion<'_>)> {
+    pub(crate) fn iter_live_from<'a>(
+        &'a self,
+        from: &[u8],
+    ) -> impl Iterator<Item = (Bytes, KeyVersion<'a>)> + use<'a> {
         self.live.range(from, None).map(|entry| (entry.key().into(), KeyVersion::decode(entry.content)))
+    }
+
+    /// Returns the current keys of one kind, in ascending order.
+    pub(crate) fn iter_live(&self, kind: KeyKind) -> impl Iterator<Item = (Bytes, KeyVersion<'_>)> {
+        let (KeyRange::One(from) | KeyRange::Between { from, .. }) = kind.all();
+        self.iter_live_from(&from).take_while(move |(key, _)| kind.contains(key))
+    }
+
+    /// Returns the number of current keys in a range.
+    pub(crate) fn count_in(&self, keys: &KeyRange) -> usize {
+        match keys {
+            KeyRange::One(key) => self.live.get(key).is_some().into(),
+            KeyRange::Between { from, until } => self.count(from, until.as_deref()),
+        }
     }
 
     /// Returns the log locations of all readable values: one iterator for current versions, and one for older versions.
@@ -785,7 +806,7 @@ impl KvView {
         for entry in all.iter().flat_map(|packed| packed.range(&[], None)) {
             kv.attach(&entry.key(), KeyVersion::decode(entry.content).lease);
         }
-        let access = Arc::new(AclTable::read(kv.iter_live_from(ACL_PREFIX).map(|(key, _)| key)));
+        let access = Arc::new(AclTable::read(kv.iter_live(kinds::ACL_RULE).map(|(key, _)| key)));
         Some(Self { history_ms, revision_samples: ages, acl: access, ..kv }.recompute_derived())
     }
 }

@@ -9,11 +9,14 @@
 //! The key space is split into disjoint intervals (*parts*) at the bounds of the writable ranges, so a write updates
 //! one counter, however many clients may write the key. The sizes are derived from the keys and the ACLs. They are
 //! recomputed when a checkpoint is loaded, and for the parts that an ACL change creates.
+//!
+//! Like ACLs, the parts contain reserved keys in [`any_kind`] form.
 
 use std::ops::Bound;
 
 use bytes::Bytes;
 use imbl::OrdMap;
+use sequor_protocol::any_kind;
 
 use super::version_encoding::KeyVersion;
 use crate::{keys::key_ranges::KeyRanges, packed_map::PackedMap};
@@ -30,6 +33,31 @@ fn range_size(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
         .range(from, until)
         .map(|entry| entry_size(entry.key_bytes(), &KeyVersion::decode(entry.content)));
     sizes.sum()
+}
+
+/// Returns the total size in bytes of the keys that count towards the part `from..until`.
+fn part_size(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
+    let Some((namespace, all_names)) = any_kind::namespace_prefix(from).zip(any_kind::kind_prefix(from))
+    else {
+        return range_size(keys, from, until);
+    };
+    let namespace_end = any_kind::prefix_end(namespace);
+    let first_name = &from[all_names.len()..];
+    let end_name = until.and_then(|until| until.strip_prefix(all_names));
+
+    // Visit each kind that has a key.
+    let mut size = 0;
+    let mut cursor = namespace.to_vec();
+    while let Some(key) = keys.range(&cursor, Some(&namespace_end)).next().map(|entry| entry.key()) {
+        let Some(kind) = any_kind::kind_prefix(&key) else {
+            cursor = [&key[..], b"\0"].concat();
+            continue;
+        };
+        cursor = any_kind::prefix_end(kind);
+        let end = end_name.map_or_else(|| cursor.clone(), |name| [kind, name].concat());
+        size += range_size(keys, &[kind, first_name].concat(), Some(&end));
+    }
+    size
 }
 
 /// Returns the size of a key and its value in bytes.
@@ -57,7 +85,7 @@ impl QuotaUsage {
             let cached = before.0.get(from).copied().flatten().filter(|_| before.part_end(from) == until);
             sizes.0.insert(
                 from.clone(),
-                cached.or_else(|| Some(range_size(live, from, until.map(|until| &until[..])))),
+                cached.or_else(|| Some(part_size(live, from, until.map(|until| &until[..])))),
             );
         }
         sizes
@@ -73,7 +101,7 @@ impl QuotaUsage {
         if self.0.is_empty() {
             return None;
         }
-        self.0.get_prev_mut(key).and_then(|(_, size)| size.as_mut())
+        self.0.get_prev_mut(&*any_kind::key(key)).and_then(|(_, size)| size.as_mut())
     }
 
     pub(super) fn add(&mut self, key: &[u8], version: &KeyVersion<'_>) {
@@ -93,7 +121,7 @@ impl QuotaUsage {
         let parts: Vec<_> =
             self.0.iter().filter(|(_, size)| size.is_some()).map(|(from, _)| from.clone()).collect();
         for from in parts {
-            let removed = range_size(keys, &from, self.part_end(&from).map(|until| &until[..]));
+            let removed = part_size(keys, &from, self.part_end(&from).map(|until| &until[..]));
             *self.part_size_mut(&from).expect("the part has a size") -= removed;
         }
     }

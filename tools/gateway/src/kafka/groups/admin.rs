@@ -13,7 +13,11 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use sequor_client::{Op, Transaction, protocol::AclRule};
+use sequor_client::{
+    Op, Transaction,
+    protocol::AclRule,
+    stored::{groups::OWNED_KINDS, kinds},
+};
 
 use super::{
     authorize,
@@ -47,7 +51,7 @@ async fn own_groups(connection: &Connection) -> Result<Vec<ListedGroup>> {
     let (server, permissions) = (&connection.server, connection.permissions().await?);
     let (kv, live) = (&server.users.gateway.kv, server.gateways.subscribe().borrow().clone());
     let with_members: BTreeSet<_> = stored_groups(kv).await?.into_iter().collect();
-    let lags = kv.client().lags_within(GroupId::all_keys("position")).await?;
+    let lags = kv.client().lags_within(GroupId::all_keys(kinds::GROUP_OFFSET)).await?;
     let with_offsets = lags.iter().filter_map(|lag| Some(GroupId::split(&lag.group.name)?.0)).collect();
     let mut listed = Vec::new();
     for id in with_members.union(&with_offsets) {
@@ -130,7 +134,7 @@ async fn delete_group(connection: &Connection, name: &str) -> Result<()> {
     if offset_store::read_offsets(kv, &id).await?.is_empty() {
         return Err(ResponseError::GroupIdNotFound.into());
     }
-    let deletions = ["position", "state", "counted"].map(|kind| Op::delete(id.topic_keys(kind)));
+    let deletions = OWNED_KINDS.map(|kind| Op::delete(id.topic_keys(kind)));
     let transaction =
         deletions.into_iter().fold(Transaction::new().when(is_unchanged(&id, revision)), Transaction::then);
     kv.transact(transaction)

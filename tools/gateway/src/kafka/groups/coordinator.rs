@@ -13,7 +13,11 @@ use std::{
 use futures_util::future::join_all;
 use kafka_protocol::ResponseError;
 
-use sequor_client::{Compare, CompareOp, KeyRange, Kv, Op, RangeQuery, Transaction, protocol::Revision};
+use sequor_client::{
+    Compare, CompareOp, KeyRange, Kv, Op, RangeQuery, Transaction,
+    protocol::Revision,
+    stored::{DecodeError, StoredValue as _},
+};
 use tokio::{
     sync::{self, Notify},
     time::{sleep, timeout},
@@ -24,6 +28,7 @@ use crate::kafka::{
     connection::Liveness,
     error::{KafkaError, Result},
     gateways::{Gateways, responsible_for},
+    stored::{Compressed, GROUP_MEMBERS},
 };
 
 /// Interval at which members are expired in a group without requests.
@@ -43,16 +48,17 @@ pub(super) struct StoredGroup {
 impl StoredGroup {
     pub(super) async fn load(kv: &Kv, id: &GroupId) -> Result<Self> {
         let Some(item) = kv.get(id.members_key()).await? else { return Ok(Self::default()) };
-        // If another version has written the group in another format, its members join again.
-        let group = item.value.and_then(|value| decode(&value)).unwrap_or_default();
+        let group =
+            Compressed::decode(&item)?.decompress().map_err(|kind| DecodeError { key: item.key, kind })?;
         Ok(Self { owned: owned_topics(&group), group, revision: item.modified })
     }
 
     async fn store(&mut self, kv: &Kv, id: &GroupId) -> Result<()> {
         let owned = owned_topics(&self.group);
+        // Members repeat the same long lists of topics, so a group is compressed to fit into one value.
         let members = match self.group.is_empty() {
             true => Op::delete(KeyRange::One(id.members_key())),
-            false => Op::put(id.members_key(), encode(&self.group)),
+            false => Op::put(id.members_key(), Compressed::new(&self.group).encode()),
         };
         let gained = owned.difference(&self.owned).map(|topic| Op::put(id.owner_key(topic), ""));
         let lost = self.owned.difference(&owned).map(|topic| Op::delete(KeyRange::One(id.owner_key(topic))));
@@ -67,17 +73,6 @@ impl StoredGroup {
     }
 }
 
-/// Members repeat the same long lists of topics, so a group is compressed to fit into one value.
-fn encode(group: &Group) -> Vec<u8> {
-    lz4_flex::compress_prepend_size(&postcard::to_stdvec(group).expect("a group is serializable"))
-}
-
-fn decode(value: &[u8]) -> Option<Group> {
-    // LZ4 cannot expand its input more than 255 times.
-    let (length, block) = lz4_flex::block::uncompressed_size(value).ok()?;
-    postcard::from_bytes(&lz4_flex::decompress(block, length.min(255 * block.len())).ok()?).ok()
-}
-
 fn owned_topics(group: &Group) -> BTreeSet<String> {
     group.summary().members.into_iter().flat_map(|member| member.owned).collect()
 }
@@ -89,7 +84,7 @@ pub(super) fn is_unchanged(id: &GroupId, revision: Revision) -> Compare {
 
 /// Returns the groups that have members.
 pub(super) async fn stored_groups(kv: &Kv) -> Result<Vec<GroupId>> {
-    let keys = kv.all(RangeQuery::new(GroupId::all_keys("state")).keys_only()).await?.page.items;
+    let keys = kv.all(RangeQuery::new(GroupId::all_keys(GROUP_MEMBERS)).keys_only()).await?.page.items;
     Ok(keys.iter().filter_map(|item| GroupId::from_members_key(&item.key)).collect())
 }
 

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, mem::take, task::Poll, time::Instant};
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
+use sequor_client::stored::StoredValue;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -29,6 +30,10 @@ pub(super) struct GroupSummary {
     pub(super) protocol_type: String,
     pub(super) protocol: String,
     pub(super) members: Vec<MemberSummary>,
+}
+
+impl StoredValue for Group {
+    const FORMAT: u8 = 1;
 }
 
 impl Default for Group {
@@ -140,4 +145,32 @@ impl Group {
             Self::Consumer(group) => group.check_commit(caller, topic),
         }
     }
+}
+
+/// Adds a group of each protocol to the golden samples.
+#[cfg(test)]
+pub(in crate::kafka) fn golden_samples(
+    samples: sequor_client::stored::GoldenSamples,
+) -> sequor_client::stored::GoldenSamples {
+    use super::member::test_members::{join, session};
+
+    let mut classic = Group::default();
+    let _pending = classic.join(&join("a", session(Some("pod"), None)));
+
+    let mut consumer = Group::default();
+    let subscription = Some((Subscription::default(), [("orders".to_owned(), 2)].into()));
+    let session = session(None, None);
+    consumer
+        .consumer_heartbeat(Heartbeat {
+            member_id: "a".into(),
+            epoch: JOIN_EPOCH,
+            session,
+            subscription,
+            owned: None,
+        })
+        .unwrap();
+
+    samples
+        .with_description("Group::Classic with one static member", &classic)
+        .with_description("Group::Consumer with one member that has the topic orders", &consumer)
 }

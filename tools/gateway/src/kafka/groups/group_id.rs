@@ -2,20 +2,20 @@
 //!
 //! For each topic, a Kafka group is one of sequor's consumer groups, named `kafka/GROUP/TOPIC`. So the brokers compute
 //! its lag, and `consumer list`, `top` and the metrics show it.
-//!
-//! ```text
-//!   \0state\0kafka/GROUP\0members               the members and their assignments, unless the group is empty
-//!   \0position\0kafka/GROUP/TOPIC\0             the committed offset
-//!   \0state\0kafka/GROUP/TOPIC\0metadata        the text that was committed with it, unless that is empty
-//!   \0lock\0consumer/kafka/GROUP/TOPIC\0owner   exists while a member owns the topic; the brokers count it as a member
-//! ```
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
-use sequor_client::{KeyRange, protocol::AclRule, reserved_keys::reserved_prefix};
+use sequor_client::{
+    KeyRange,
+    protocol::AclRule,
+    stored::{KeyKind, groups::STATE, kinds},
+};
 
-use crate::kafka::error::{KafkaError, Result};
+use crate::kafka::{
+    error::{KafkaError, Result},
+    stored::GROUP_MEMBERS,
+};
 
 const PREFIX: &str = "kafka/";
 /// The characters that are percent-encoded in a group's name, apart from those that are not ASCII.
@@ -47,13 +47,13 @@ impl GroupId {
 
     /// Returns the group whose members this key holds.
     pub(super) fn from_members_key(key: &[u8]) -> Option<Self> {
-        let name = str::from_utf8(key).ok()?.strip_prefix("\0state\0")?.strip_suffix("\0members")?;
+        let (name, _) = GROUP_MEMBERS.parse(key)?;
         Some(Self(name.to_owned())).filter(|_| name.strip_prefix(PREFIX).is_some_and(|it| !it.contains('/')))
     }
 
-    /// Returns the keys of this kind, such as `position`, of all Kafka groups.
-    pub(super) fn all_keys(kind: &str) -> KeyRange {
-        KeyRange::prefix(format!("\0{kind}\0{PREFIX}"))
+    /// Returns the keys of this kind of all Kafka groups.
+    pub(super) fn all_keys(kind: KeyKind) -> KeyRange {
+        kind.names_with_prefix(PREFIX)
     }
 
     /// Returns the name as Kafka clients know it.
@@ -76,26 +76,24 @@ impl GroupId {
     }
 
     /// Returns the group's keys of this kind for all topics.
-    pub(super) fn topic_keys(&self, kind: &str) -> KeyRange {
-        KeyRange::prefix(format!("\0{kind}\0{}/", self.0))
+    pub(super) fn topic_keys(&self, kind: KeyKind) -> KeyRange {
+        kind.names_with_prefix(&self.name_for(""))
     }
 
     pub(super) fn members_key(&self) -> Bytes {
-        [&reserved_prefix("state", &self.0)[..], b"members"].concat().into()
+        GROUP_MEMBERS.key(&self.0)
     }
 
     pub(super) fn position_key(&self, topic: &str) -> Bytes {
-        reserved_prefix("position", &self.name_for(topic))
+        kinds::GROUP_OFFSET.key(&self.name_for(topic))
     }
 
     pub(super) fn metadata_key(&self, topic: &str) -> Bytes {
-        [&reserved_prefix("state", &self.name_for(topic))[..], b"metadata"].concat().into()
+        STATE.subkey(&self.name_for(topic), "metadata")
     }
 
     pub(super) fn owner_key(&self, topic: &str) -> Bytes {
-        [&reserved_prefix("lock", &format!("consumer/{}", self.name_for(topic)))[..], b"owner"]
-            .concat()
-            .into()
+        kinds::GROUP_MEMBER.key(&self.name_for(topic))
     }
 }
 

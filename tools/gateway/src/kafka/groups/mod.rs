@@ -23,6 +23,8 @@ pub(super) mod membership;
 pub(super) mod offset_store;
 pub(super) mod offsets;
 
+#[cfg(test)]
+pub(super) use group::golden_samples;
 use group_id::GroupId;
 
 use super::{

@@ -1,4 +1,4 @@
-//! Reads and writes the committed offsets of Kafka's groups. `group_id.rs` lists the keys.
+//! Reads and writes the committed offsets of Kafka's groups.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -6,6 +6,11 @@ use kafka_protocol::ResponseError;
 use sequor_client::{
     ConsumerGroupState, GroupLag, KeyRange, Kv, Offset, Op, RangeQuery, RecordFilter, Transaction,
     protocol::ProcessedRecordCounts,
+    stored::{
+        StoredValue as _,
+        groups::{ApplicationState, STATE},
+        kinds,
+    },
 };
 
 use super::group_id::GroupId;
@@ -26,7 +31,7 @@ impl CommittedOffset {
 
 /// Returns a group's offsets by topic, without their metadata. The rule `read state` allows this.
 pub(super) async fn read_offsets(kv: &Kv, id: &GroupId) -> Result<BTreeMap<String, CommittedOffset>> {
-    let lags = kv.client().lags_within(id.topic_keys("position")).await?.into_iter();
+    let lags = kv.client().lags_within(id.topic_keys(kinds::GROUP_OFFSET)).await?.into_iter();
     let committed = |lag: GroupLag| {
         Some((lag.group.filter.topic.clone()?, CommittedOffset { lag, metadata: String::new() }))
     };
@@ -35,12 +40,12 @@ pub(super) async fn read_offsets(kv: &Kv, id: &GroupId) -> Result<BTreeMap<Strin
 
 /// Returns a group's offsets by topic, with their metadata.
 pub(super) async fn read(kv: &Kv, id: &GroupId) -> Result<BTreeMap<String, CommittedOffset>> {
-    let texts = async { Ok(kv.all(RangeQuery::new(id.topic_keys("state"))).await?.page.items) };
+    let texts = async { Ok(kv.all(RangeQuery::new(id.topic_keys(STATE))).await?.page.items) };
     let (mut offsets, texts) = tokio::try_join!(read_offsets(kv, id), texts)?;
-    let texts: HashMap<_, _> = texts.into_iter().filter_map(|it| Some((it.key, it.value?))).collect();
+    let texts: HashMap<_, _> = texts.into_iter().map(|item| (item.key.clone(), item)).collect();
     for (topic, committed) in &mut offsets {
-        if let Some(text) = texts.get(&id.metadata_key(topic)) {
-            committed.metadata = String::from_utf8_lossy(text).into_owned();
+        if let Some(item) = texts.get(&id.metadata_key(topic)) {
+            committed.metadata = String::from_utf8_lossy(&ApplicationState::decode(item)?.0).into_owned();
         }
     }
     Ok(offsets)
@@ -78,12 +83,12 @@ pub(super) fn commit_ops(
             updated_ms: now_ms,
             ..ConsumerGroupState::default()
         };
-        ops.push(Op::put(state.key(), postcard::to_stdvec(&state).expect("the state is serializable")));
+        ops.push(Op::put(state.key(), state.encode()));
     }
     match metadata {
         _ if metadata == before.map_or("", |before| &before.metadata) => {}
         "" => ops.push(Op::delete(KeyRange::One(id.metadata_key(topic)))),
-        _ => ops.push(Op::put(id.metadata_key(topic), metadata.to_owned())),
+        _ => ops.push(Op::put(id.metadata_key(topic), ApplicationState(metadata.to_owned().into()).encode())),
     }
     ops
 }

@@ -9,14 +9,16 @@ use futures_util::future::try_join_all;
 use sequor_client::{
     CallError, CasResult, Client, KvError, Offset,
     protocol::{ProducerInfo, Rejection},
+    stored::StoredValue as _,
 };
 use tokio::time::sleep;
 
 use super::idempotent::{EpochStart, NAME_PREFIX};
-use crate::server::error_response::error_chain;
+use crate::{
+    kafka::stored::{PRODUCER_SWEEP, ProducerSweep},
+    server::error_response::error_chain,
+};
 
-/// The key with the time and the end offset of the last sweep.
-const SWEEP_KEY: &str = "streams/kafka/producer-expiry";
 /// Minimum time between two sweeps, in milliseconds.
 const SWEEP_INTERVAL_MS: i64 = 24 * 3_600_000;
 /// Interval between two checks whether a sweep is due.
@@ -56,19 +58,19 @@ async fn sweep_if_due(client: &Client, now_ms: i64) -> Result<(), KvError> {
         return Ok(());
     }
     let (kv, end) = (client.kv(), client.end().await?.end);
-    let stored = kv.get(SWEEP_KEY).await?;
-    let last: Option<(i64, Offset)> =
-        stored.as_ref().and_then(|it| postcard::from_bytes(it.value.as_ref()?).ok());
-    if last.is_some_and(|(time_ms, _)| now_ms - time_ms < SWEEP_INTERVAL_MS) {
+    let key = PRODUCER_SWEEP.key("last");
+    let stored = kv.get(key.clone()).await?;
+    let last = stored.as_ref().map(ProducerSweep::decode).transpose()?;
+    if last.is_some_and(|last| now_ms - last.at_ms < SWEEP_INTERVAL_MS) {
         return Ok(());
     }
-    let value = postcard::to_stdvec(&(now_ms, end)).expect("integers are serializable");
+    let value = ProducerSweep { at_ms: now_ms, log_end: end }.encode();
     let replaced = match stored {
-        Some(stored) => kv.update(SWEEP_KEY, value, stored.modified).await?,
-        None => kv.create(SWEEP_KEY, value).await?,
+        Some(stored) => kv.update(key, value, stored.modified).await?,
+        None => kv.create(key, value).await?,
     };
-    if let (CasResult::Written { .. }, Some((_, idle_before))) = (replaced, last) {
-        delete_idle(client, idle_before).await?;
+    if let (CasResult::Written { .. }, Some(last)) = (replaced, last) {
+        delete_idle(client, last.log_end).await?;
     }
     Ok(())
 }

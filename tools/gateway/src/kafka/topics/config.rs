@@ -5,15 +5,14 @@
 
 use kafka_protocol::ResponseError;
 use sequor_client::{
-    KeyRange, Kv, TopicInfo, TopicRetention,
-    protocol::{TopicId, limits::BATCH_BYTES_MAX},
+    KeyRange, Kv, TopicInfo, TopicRetention, protocol::limits::BATCH_BYTES_MAX, stored::StoredValue as _,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::kafka::error::{KafkaError, Result};
-
-/// The prefix of the keys that hold the settings.
-const KEY_PREFIX: &str = "streams/kafka/topic-config/";
+use crate::kafka::{
+    error::{KafkaError, Result},
+    stored::{StoredTopicConfig, TOPIC_CONFIG},
+};
 
 /// The values of `cleanup.policy`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +25,7 @@ enum CleanupPolicy {
 
 /// The settings of a topic that sequor implements.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct TopicConfig {
+pub(in crate::kafka) struct TopicConfig {
     policy: CleanupPolicy,
     /// `retention.ms` if it is set, where -1 means no limit.
     retention_ms: Option<i64>,
@@ -36,10 +35,11 @@ pub(super) struct TopicConfig {
 
 impl TopicConfig {
     pub(super) async fn load(kv: &Kv, topic: &TopicInfo) -> Result<Self> {
-        let stored = kv.get(format!("{KEY_PREFIX}{}", topic.name)).await?.and_then(|item| item.value);
-        let stored: Option<(TopicId, Self)> = stored.and_then(|value| postcard::from_bytes(&value).ok());
-        let current = stored.filter(|(id, config)| *id == topic.id && config.retention() == topic.retention);
-        Ok(current.map_or_else(|| Self::from_retention(topic.retention), |(_, config)| config))
+        let item = kv.get(TOPIC_CONFIG.key(&topic.name)).await?;
+        let stored = item.as_ref().map(StoredTopicConfig::decode).transpose()?;
+        let current =
+            stored.filter(|stored| stored.topic == topic.id && stored.config.retention() == topic.retention);
+        Ok(current.map_or_else(|| Self::from_retention(topic.retention), |stored| stored.config))
     }
 
     /// Stores the settings, unless they follow from the topic's retention.
@@ -47,14 +47,14 @@ impl TopicConfig {
         if *self == Self::from_retention(topic.retention) {
             return Self::delete(kv, &topic.name).await;
         }
-        let value = postcard::to_stdvec(&(topic.id, self)).expect("the settings are serializable");
-        kv.put(format!("{KEY_PREFIX}{}", topic.name), value).await?;
+        let value = StoredTopicConfig { topic: topic.id, config: self.clone() }.encode();
+        kv.put(TOPIC_CONFIG.key(&topic.name), value).await?;
         Ok(())
     }
 
     /// Deletes the stored settings of a topic.
     pub(super) async fn delete(kv: &Kv, topic: &str) -> Result<()> {
-        kv.delete(KeyRange::one(format!("{KEY_PREFIX}{topic}"))).await?;
+        kv.delete(KeyRange::one(TOPIC_CONFIG.key(topic))).await?;
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Metadata and the administration of topics.
 
 pub(super) mod admin;
-mod config;
+pub(super) mod config;
 pub(super) mod metadata;
 
 use sequor_client::{

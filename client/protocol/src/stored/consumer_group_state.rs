@@ -2,8 +2,8 @@
 //! each group.
 //!
 //! ```text
-//!   \0position\0GROUP\0   -> ConsumerGroupState
-//!   \0counted\0GROUP\0    -> InitialBacklogCount
+//!   \0group\0offset\0GROUP\0    -> ConsumerGroupState
+//!   \0group\0backlog\0GROUP\0   -> InitialBacklogCount
 //!
 //!   the log   ───────┬──────────────────────────┬──────────────────────────┬──
 //!                 position                    since                       end
@@ -18,12 +18,11 @@ use std::num::NonZeroU32;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{HashPartition, Offset, RecordFilter, Revision};
+use super::{DecodeError, Namespace, StoredValue, kinds};
+use crate::{HashPartition, KeyValue, Offset, RecordFilter, Revision};
 
-/// The prefix of the keys that hold a [`ConsumerGroupState`].
-pub const GROUP_OFFSET_PREFIX: &[u8] = b"\0position\0";
-/// The prefix of the keys that hold an [`InitialBacklogCount`].
-pub const BACKLOG_COUNT_PREFIX: &[u8] = b"\0counted\0";
+/// The prefix of the producer names under which groups append their output records.
+pub const GROUP_PRODUCER_PREFIX: &str = "consumer/";
 /// Name of the record header that names a consumer group that produced this record, or a record from which it was
 /// derived. Each group that is named skips the record, so it never consumes its own output.
 pub const GROUP_HEADER: &[u8] = b"sequor-group";
@@ -76,11 +75,25 @@ pub struct InitialBacklogCount {
     pub first_unprocessed: Offset,
 }
 
+impl StoredValue for InitialBacklogCount {
+    const FORMAT: u8 = 1;
+}
+
+impl StoredValue for ConsumerGroupState {
+    const FORMAT: u8 = 1;
+
+    fn decode(item: &KeyValue) -> Result<Self, DecodeError> {
+        let group = Self::from_bytes(item.value.as_deref().unwrap_or_default());
+        let group = group.map_err(|kind| DecodeError { key: item.key.clone(), kind })?;
+        if group.key() == item.key { Ok(group) } else { Err(DecodeError::malformed(&item.key)) }
+    }
+}
+
 impl ConsumerGroupState {
     /// Returns the key under which the group is stored.
     #[must_use]
     pub fn key(&self) -> Bytes {
-        [GROUP_OFFSET_PREFIX, self.name.as_bytes(), b"\0"].concat().into()
+        kinds::GROUP_OFFSET.key(&self.name)
     }
 
     /// Returns the name of the parent group if this is a partition, and otherwise the group's own name.
@@ -91,10 +104,15 @@ impl ConsumerGroupState {
         self.filter.partition.and_then(of_partition).unwrap_or(&self.name)
     }
 
-    /// Returns the producer name under which the group appends its output records. It is also the name of the lock that
-    /// the active member holds.
+    /// Returns the producer name under which the group appends its output records.
     #[must_use]
     pub fn producer_name(&self) -> String {
-        format!("consumer/{}", self.name)
+        format!("{GROUP_PRODUCER_PREFIX}{}", self.name)
+    }
+
+    /// Returns the name of the lock that the active member holds.
+    #[must_use]
+    pub fn lock_name(&self) -> String {
+        Namespace::GROUP.lock_name(&self.name)
     }
 }

@@ -1,0 +1,103 @@
+//! The permissions that ACL rules grant, and that requests require.
+
+use crate::KeyRange;
+
+/// A single permission that an ACL rule grants.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AclPermission {
+    /// All permissions.
+    Everything,
+    /// Permission to list producers and leases.
+    ReadState,
+    /// Permission to compact the old versions of all keys.
+    Compact,
+    /// Permission to read all records.
+    ReadLog,
+    /// Permission to append records as an anonymous producer.
+    AppendLog,
+    /// Permission to write as these producers.
+    Producers(NamePattern),
+    /// Permission to read, append to or manage these topics.
+    Topics(TopicAccess, NamePattern),
+    /// Permission to read these keys, and optionally to write them.
+    Keys {
+        /// The key or key range that the permission covers. Reserved keys are in [`any_kind`](super::any_kind) form.
+        keys: KeyRange,
+        /// Whether the client may also write the keys.
+        write: bool,
+    },
+    /// Permission to act on behalf of these clients.
+    Impersonate(NamePattern),
+}
+
+impl AclPermission {
+    /// Returns whether this permission implies `other`.
+    #[must_use]
+    pub fn covers(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Everything, _) | (Self::ReadLog, Self::Topics(TopicAccess::Read, _)) => true,
+            (Self::Topics(access, names), Self::Topics(wanted, others)) => {
+                access == wanted && names.contains_all(others)
+            }
+            (Self::Producers(names), Self::Producers(others))
+            | (Self::Impersonate(names), Self::Impersonate(others)) => names.contains_all(others),
+            (Self::Keys { keys, write }, Self::Keys { keys: others, write: wanted }) => {
+                (*write || !wanted) && keys.contains_all(others)
+            }
+            _ => self == other,
+        }
+    }
+}
+
+/// What a client may do with a topic. No kind of access implies another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TopicAccess {
+    /// Reading its records.
+    Read,
+    /// Appending records, which creates the topic with the log's retention if it does not exist.
+    Append,
+    /// Creating, altering, trimming and deleting it.
+    Manage,
+}
+
+impl TopicAccess {
+    pub(super) const ALL: [Self; 3] = [Self::Read, Self::Append, Self::Manage];
+
+    pub(super) fn keyword(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Append => "append",
+            Self::Manage => "manage",
+        }
+    }
+}
+
+/// An exact name, or a prefix that ends with `*`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NamePattern(pub(super) String);
+
+impl From<&str> for NamePattern {
+    fn from(name: &str) -> Self {
+        Self(name.to_owned())
+    }
+}
+
+impl NamePattern {
+    fn contains_all(&self, others: &Self) -> bool {
+        self.0.strip_suffix('*').map_or(self == others, |prefix| others.0.starts_with(prefix))
+    }
+
+    /// Returns this pattern, and for an exact name also the pattern of the names below it.
+    pub(super) fn with_descendants(&self) -> impl Iterator<Item = Self> {
+        let descendants = (!self.0.ends_with('*')).then(|| Self(format!("{}/*", self.0)));
+        [self.clone()].into_iter().chain(descendants)
+    }
+
+    /// Returns the keys of any kind that the matching objects have in a namespace.
+    pub(super) fn keys_in(&self, namespace: &str) -> KeyRange {
+        KeyRange::prefix(match self.0.strip_suffix('*') {
+            Some(prefix) => format!("\0{namespace}\0\0{prefix}"),
+            None => format!("\0{namespace}\0\0{}\0", self.0),
+        })
+    }
+}

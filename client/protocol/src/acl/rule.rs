@@ -1,0 +1,407 @@
+//! ACL rules: their text form, their keys, and the permissions that they grant.
+
+use std::{fmt, str::FromStr};
+
+use bytes::Bytes;
+use thiserror::Error;
+
+use super::{AclPermission, NamePattern, QuotaKind, TopicAccess};
+use crate::{
+    KeyRange,
+    stored::{GROUP_PRODUCER_PREFIX, Namespace, is_identifier, kinds},
+};
+
+/// The first words of the rules that are not about a namespace.
+const KEYWORDS: [&str; 9] =
+    ["admin", "append", "compact", "impersonate", "limit", "manage", "read", "topic-group", "write"];
+/// The namespaces that no rule can name.
+const PROTECTED_NAMESPACES: [Namespace; 4] =
+    [Namespace::ACL, Namespace::AUDIT, Namespace::FENCE, Namespace::HEALTH];
+/// The namespaces in which the objects of other namespaces have keys, under the name `@NAMESPACE/NAME`.
+const SHARED_NAMESPACES: [Namespace; 2] = [Namespace::LOCK, Namespace::HEALTH];
+
+/// One ACL rule: a permission or a quota of a client.
+///
+/// A client is identified by the common name in its certificate. Rules are parsed from text such as
+/// `write keys:invoices/`, and `docs/access.md` lists them. A name that ends with `*` matches all names with that
+/// prefix.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AclRule {
+    /// Allows everything.
+    Admin,
+    /// Allows listing producers, leases, topics and ACL rules, and reading all reserved keys.
+    ReadState,
+    /// Allows compacting the old versions of all keys.
+    Compact,
+    /// Allows reading all records.
+    ReadLog,
+    /// Allows appending records as an anonymous producer.
+    AppendLog,
+    /// Allows writing as these producers.
+    Append(NamePattern),
+    /// Allows reading the keys with this prefix.
+    Read(String),
+    /// Allows reading and writing the keys with this prefix.
+    Write(String),
+    /// Allows using objects of a namespace, as `lock deploy` and `group billing` do. Except for locks and id sequences,
+    /// the rule also covers the names below `NAME/`, and the objects' internal locks and health reports.
+    Use {
+        /// The name of a [`Namespace`].
+        namespace: String,
+        /// The names of the objects.
+        names: NamePattern,
+    },
+    /// Allows reading, appending to or managing these topics.
+    Topic(TopicAccess, NamePattern),
+    /// Allows using these consumer groups. Unlike a `group` rule, it does not allow reading the log.
+    TopicGroup(NamePattern),
+    /// Allows acting on behalf of these clients.
+    Impersonate(NamePattern),
+    /// Sets a quota. It grants no permission.
+    Limit(QuotaKind, u64),
+}
+
+/// The error when a string is not a valid ACL rule.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error(
+    "`{0}` is not a valid ACL rule. Rules are `admin`, `read state`, `read log`, `append log`, `append \
+     producer:NAME`, `read topic:NAME`, `append topic:NAME`, `manage topic:NAME`, `read keys:PREFIX`, `write \
+     keys:PREFIX`, `compact`, `topic-group NAME`, `impersonate NAME`, and a namespace with a name, such as \
+     `lock NAME`, `group NAME` or `ids NAME`. Quotas are `limit requests:N/s`, \
+     `limit bytes:NMB/s`, `limit connections:N`, `limit leases:N` and `limit keys:NMB`"
+)]
+pub struct ParseAclRuleError(String);
+
+impl AclRule {
+    /// Returns the rule that allows using these objects of a namespace.
+    #[must_use]
+    pub fn using(namespace: Namespace, names: &str) -> Self {
+        Self::Use { namespace: namespace.as_str().to_owned(), names: names.into() }
+    }
+
+    /// Returns the permissions that this rule grants.
+    #[must_use]
+    pub fn permissions(&self) -> Vec<AclPermission> {
+        match self {
+            Self::Admin => vec![AclPermission::Everything],
+            Self::ReadState => vec![AclPermission::ReadState, readable(KeyRange::prefix("\0"))],
+            Self::Compact => vec![AclPermission::Compact],
+            Self::ReadLog => vec![AclPermission::ReadLog],
+            Self::AppendLog => vec![AclPermission::AppendLog],
+            Self::Append(names) => vec![AclPermission::Producers(names.clone())],
+            Self::Read(prefix) => vec![readable(KeyRange::prefix(prefix.clone()))],
+            Self::Write(prefix) => vec![writable(KeyRange::prefix(prefix.clone()))],
+            // A client that may impersonate others may also read their ACLs.
+            Self::Impersonate(names) => {
+                vec![
+                    AclPermission::Impersonate(names.clone()),
+                    readable(names.keys_in(Namespace::ACL.as_str())),
+                ]
+            }
+            Self::Topic(access, names) => vec![AclPermission::Topics(*access, names.clone())],
+            Self::TopicGroup(names) => group_permissions(names),
+            Self::Use { namespace, names } if namespace == Namespace::GROUP.as_str() => {
+                [group_permissions(names), vec![AclPermission::ReadLog]].concat()
+            }
+            Self::Use { namespace, names } if is_one_of(namespace, &[Namespace::LOCK, Namespace::IDS]) => {
+                vec![writable(names.keys_in(namespace))]
+            }
+            Self::Use { namespace, names } => object_permissions(namespace, names),
+            Self::Limit(..) => Vec::new(),
+        }
+    }
+
+    /// Returns the narrowest rule that grants this permission.
+    #[must_use]
+    pub fn for_permission(permission: &AclPermission) -> Self {
+        match permission {
+            AclPermission::Everything => Self::Admin,
+            AclPermission::ReadState => Self::ReadState,
+            AclPermission::Compact => Self::Compact,
+            AclPermission::ReadLog => Self::ReadLog,
+            AclPermission::AppendLog => Self::AppendLog,
+            AclPermission::Producers(names) => match names.0.strip_prefix(GROUP_PRODUCER_PREFIX) {
+                Some(group) => Self::using(Namespace::GROUP, group),
+                None => Self::Append(names.clone()),
+            },
+            AclPermission::Topics(access, names) => Self::Topic(*access, names.clone()),
+            AclPermission::Impersonate(names) => Self::Impersonate(names.clone()),
+            AclPermission::Keys { keys, write } => Self::for_keys(keys, *write),
+        }
+    }
+
+    fn for_keys(keys: &KeyRange, write: bool) -> Self {
+        let (KeyRange::One(first) | KeyRange::Between { from: first, .. }) = keys;
+        let first = String::from_utf8_lossy(first);
+        let Some(reserved) = first.strip_prefix('\0') else {
+            let prefix = first.trim_start_matches('\u{1}').to_owned();
+            return if write { Self::Write(prefix) } else { Self::Read(prefix) };
+        };
+
+        let (namespace, names) = match reserved.split('\0').collect::<Vec<_>>()[..] {
+            [namespace, _kind, name, _, ..] if !name.is_empty() => (namespace, name.to_owned()),
+            [namespace, _kind, prefix, ..] => (namespace, format!("{prefix}*")),
+            [namespace, _] => (namespace, "*".to_owned()),
+            _ => ("", String::new()),
+        };
+        let owner = Namespace::parse_lock_name(&names).filter(|_| is_one_of(namespace, &SHARED_NAMESPACES));
+        let (namespace, names) = owner.unwrap_or((namespace, &names));
+
+        // A listing of all objects does not need the right to change them.
+        if is_grantable(namespace) && (write || names != "*") {
+            Self::Use { namespace: namespace.to_owned(), names: names.into() }
+        } else if write {
+            Self::Admin
+        } else {
+            Self::ReadState
+        }
+    }
+
+    /// Returns the key ranges of the client's other quotas on the same resource, which this quota replaces. Empty if
+    /// this rule is not a quota.
+    #[must_use]
+    pub fn replaced_keys(&self, client: &str) -> Vec<KeyRange> {
+        let Self::Limit(quota, _) = self else { return Vec::new() };
+        let key = self.key(client);
+        let before = kinds::ACL_RULE.subkey(client, format!("limit {}:", quota.keyword()));
+        let after = kinds::ACL_RULE.subkey(client, format!("limit {};", quota.keyword()));
+        vec![KeyRange::between(before, key.clone()), KeyRange::between([&key[..], b"\0"].concat(), after)]
+    }
+
+    /// Returns the key that stores this rule for a client.
+    #[must_use]
+    pub fn key(&self, client: &str) -> Bytes {
+        kinds::ACL_RULE.subkey(client, self.to_string())
+    }
+
+    /// Parses an ACL key into the client name and the rule.
+    #[must_use]
+    pub fn from_key(key: &[u8]) -> Option<(&str, Self)> {
+        let (client, rule) = kinds::ACL_RULE.parse(key)?;
+        Some((client, str::from_utf8(rule).ok()?.parse().ok()?))
+    }
+}
+
+fn readable(keys: KeyRange) -> AclPermission {
+    AclPermission::Keys { keys, write: false }
+}
+
+fn writable(keys: KeyRange) -> AclPermission {
+    AclPermission::Keys { keys, write: true }
+}
+
+/// Returns the permissions on the keys, internal locks and health reports of these objects and their descendants.
+fn object_permissions(namespace: &str, names: &NamePattern) -> Vec<AclPermission> {
+    let mut permissions = Vec::new();
+    for names in names.with_descendants() {
+        let qualified = NamePattern(format!("@{namespace}/{}", names.0));
+        permissions.push(writable(names.keys_in(namespace)));
+        permissions.extend(SHARED_NAMESPACES.map(|shared| writable(qualified.keys_in(shared.as_str()))));
+    }
+    permissions
+}
+
+/// Returns the permissions on these consumer groups, their partitions, and the producers of their results.
+fn group_permissions(names: &NamePattern) -> Vec<AclPermission> {
+    let producers =
+        names.with_descendants().map(|names| NamePattern(format!("{GROUP_PRODUCER_PREFIX}{}", names.0)));
+
+    let mut permissions = object_permissions(Namespace::GROUP.as_str(), names);
+    permissions.extend(producers.map(AclPermission::Producers));
+    permissions
+}
+
+fn is_one_of(namespace: &str, candidates: &[Namespace]) -> bool {
+    candidates.iter().any(|candidate| candidate.as_str() == namespace)
+}
+
+/// Returns whether `NAMESPACE NAME` is a rule.
+fn is_grantable(namespace: &str) -> bool {
+    is_identifier(namespace) && !KEYWORDS.contains(&namespace) && !is_one_of(namespace, &PROTECTED_NAMESPACES)
+}
+
+impl fmt::Display for AclRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Admin => f.write_str("admin"),
+            Self::ReadState => f.write_str("read state"),
+            Self::Compact => f.write_str("compact"),
+            Self::ReadLog => f.write_str("read log"),
+            Self::AppendLog => f.write_str("append log"),
+            Self::Append(NamePattern(names)) => write!(f, "append producer:{names}"),
+            Self::Read(prefix) => write!(f, "read keys:{prefix}"),
+            Self::Write(prefix) => write!(f, "write keys:{prefix}"),
+            Self::Use { namespace, names: NamePattern(names) } => write!(f, "{namespace} {names}"),
+            Self::Impersonate(NamePattern(names)) => write!(f, "impersonate {names}"),
+            Self::Topic(access, NamePattern(names)) => write!(f, "{} topic:{names}", access.keyword()),
+            Self::TopicGroup(NamePattern(names)) => write!(f, "topic-group {names}"),
+            Self::Limit(quota, max) => f.write_str(&quota.format(*max)),
+        }
+    }
+}
+
+impl FromStr for AclRule {
+    type Err = ParseAclRuleError;
+
+    fn from_str(text: &str) -> Result<Self, ParseAclRuleError> {
+        let invalid = || ParseAclRuleError(text.to_owned());
+        let names = |names: &str| {
+            let is_valid = !names.is_empty() && !names.contains(char::is_control);
+            is_valid.then(|| NamePattern(names.to_owned())).ok_or_else(invalid)
+        };
+        let (keyword, on) = text.split_once(' ').unwrap_or((text, ""));
+        Ok(match (keyword, on.split_once(':').unwrap_or((on, ""))) {
+            ("admin", ("", "")) => Self::Admin,
+            ("compact", ("", "")) => Self::Compact,
+            ("read", ("state", "")) => Self::ReadState,
+            ("read", ("log", "")) => Self::ReadLog,
+            ("append", ("log", "")) => Self::AppendLog,
+            ("append", ("producer", name)) => Self::Append(names(name)?),
+            ("read", ("keys", prefix)) if !prefix.contains('\0') => Self::Read(prefix.to_owned()),
+            ("write", ("keys", prefix)) if !prefix.contains('\0') => Self::Write(prefix.to_owned()),
+            (_, ("topic", name))
+                if let Some(access) = TopicAccess::ALL.into_iter().find(|it| it.keyword() == keyword) =>
+            {
+                Self::Topic(access, names(name)?)
+            }
+            ("topic-group", _) => Self::TopicGroup(names(on)?),
+            ("impersonate", _) => Self::Impersonate(names(on)?),
+            ("limit", (keyword, max)) => QuotaKind::parse(keyword, max)
+                .map(|(quota, max)| Self::Limit(quota, max))
+                .ok_or_else(invalid)?,
+            _ if is_grantable(keyword) => Self::Use { namespace: keyword.to_owned(), names: names(on)? },
+            _ => return Err(invalid()),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::any_kind;
+
+    const BILLING: Namespace = Namespace::new("example.billing");
+
+    const RULES: [&str; 18] = [
+        "admin",
+        "read state",
+        "compact",
+        "read log",
+        "append log",
+        "append producer:billing/*",
+        "read keys:",
+        "write keys:invoices/",
+        "lock deploy",
+        "group billing",
+        "ids *",
+        "example.billing eu",
+        "impersonate shop-*",
+        "limit requests:1000/s",
+        "limit bytes:10MB/s",
+        "limit connections:20",
+        "limit leases:100",
+        "limit keys:1MB",
+    ];
+
+    #[test]
+    fn rule_round_trips_through_text_and_key() {
+        for text in RULES {
+            let rule: AclRule = text.parse().unwrap();
+            assert_eq!(rule.to_string(), text);
+            assert_eq!(AclRule::from_key(&rule.key("billing")), Some(("billing", rule)));
+        }
+        for text in [
+            "",
+            "read",
+            "read logs",
+            "append producer:",
+            "lock",
+            "lock ",
+            "admin all",
+            "acl a",
+            "audit *",
+            "Lock a",
+        ]
+        .into_iter()
+        .chain([
+            "limit",
+            "limit requests:10",
+            "limit requests:0/s",
+            "limit leases:9kB",
+            "limit keys:1000",
+            "limit bytes:+1/s",
+        ]) {
+            assert!(text.parse::<AclRule>().is_err(), "{text:?}");
+        }
+    }
+
+    fn may_write(rule: &str, keys: KeyRange) -> bool {
+        let wanted = writable(any_kind::range(&keys).unwrap_or(keys));
+        rule.parse::<AclRule>().unwrap().permissions().iter().any(|granted| granted.covers(&wanted))
+    }
+
+    #[test]
+    fn exact_name_does_not_match_longer_names() {
+        assert!(may_write("lock deploy", kinds::LOCK_ENTRY.range("deploy")));
+        assert!(!may_write("lock deploy", kinds::LOCK_ENTRY.range("deploy2")));
+        assert!(!may_write("lock deploy", kinds::LOCK_ENTRY.range("deploy/eu")));
+        assert!(may_write("lock deploy*", kinds::LOCK_ENTRY.range("deploy2")));
+        assert!(!may_write("lock deploy*", kinds::LOCK_ENTRY.range("dep")));
+    }
+
+    #[test]
+    fn namespace_rule_covers_the_keys_locks_and_health_of_its_objects() {
+        let invoice = BILLING.kind("invoice");
+        for (name, is_covered) in [("eu", true), ("eu/7", true), ("europe", false), ("us", false)] {
+            let qualified = BILLING.lock_name(name);
+            for keys in
+                [invoice.range(name), kinds::LOCK_ENTRY.range(&qualified), kinds::GAUGE.range(&qualified)]
+            {
+                assert_eq!(may_write("example.billing eu", keys.clone()), is_covered, "{keys:?}");
+                assert!(!may_write("example.bill *", keys));
+            }
+        }
+
+        let across_kinds = KeyRange::between(invoice.key("eu"), BILLING.kind("refund").key("eu"));
+        for keys in [across_kinds, invoice.all(), BILLING.all()] {
+            assert!(!may_write("example.billing eu", keys.clone()), "{keys:?}");
+            assert!(may_write("example.billing *", keys));
+        }
+        assert!(!may_write("example.billing *", KeyRange::starting_at(invoice.key("eu"))));
+    }
+
+    #[test]
+    fn only_an_administrator_may_write_rules() {
+        for rule in RULES.into_iter().chain(["write keys:", "impersonate *"]) {
+            assert_eq!(may_write(rule, kinds::ACL_RULE.range("shop-eu")), rule == "admin", "{rule}");
+        }
+    }
+
+    #[test]
+    fn producer_pattern_matches_a_prefix_only_with_a_wildcard() {
+        let covers = |names: &str, name: &str| {
+            AclPermission::Producers(names.into()).covers(&AclPermission::Producers(name.into()))
+        };
+        assert!(covers("a", "a") && covers("a/*", "a/b") && covers("*", "a") && covers("a/*", "a/b*"));
+        assert!(!covers("a", "ab") && !covers("a/*", "a") && !covers("a/b*", "a/*") && !covers("a", "a*"));
+    }
+
+    #[test]
+    fn narrowest_rule_is_suggested_for_a_missing_permission() {
+        let invoice = BILLING.kind("invoice");
+        for (permission, rule) in [
+            (writable(KeyRange::one("invoices/7")), "write keys:invoices/7"),
+            (readable(KeyRange::all()), "read keys:"),
+            (readable(invoice.range("eu")), "example.billing eu"),
+            (readable(invoice.names_with_prefix("eu/")), "example.billing eu/*"),
+            (writable(invoice.all()), "example.billing *"),
+            (readable(BILLING.all()), "read state"),
+            (writable(kinds::LOCK_ENTRY.range("@group/billing")), "group billing"),
+            (AclPermission::Producers("consumer/billing".into()), "group billing"),
+            (writable(kinds::ACL_RULE.range("shop")), "admin"),
+            (readable(kinds::AUDIT_ENTRY.all()), "read state"),
+        ] {
+            assert_eq!(AclRule::for_permission(&permission).to_string(), rule);
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! The keys and values of id generators.
+
+use serde::{Deserialize, Serialize};
+
+use super::{KeyKind, Namespace, StoredValue};
+use crate::protocol::ProducerId;
+
+/// A [`Counter`](super::Counter) with the first id that was never allocated or skipped; at least the start value.
+pub(crate) const NEXT: KeyKind = Namespace::IDS.kind("next");
+/// A [`Counter`](super::Counter) with the start value: no lower id is allocated any more.
+pub(crate) const START: KeyKind = Namespace::IDS.kind("start");
+/// A [`StoredReservation`]. The suffix is its first id.
+pub(crate) const RESERVATION: KeyKind = Namespace::IDS.kind("reservation");
+/// An empty key that is attached to the lease of a reservation. The range is free once this key is gone.
+pub(crate) const RESERVATION_LEASE: KeyKind = Namespace::IDS.kind("reservation-lease");
+
+/// A range of ids that is reserved and not confirmed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredReservation {
+    /// The first id after the range.
+    pub(crate) end: u64,
+    /// The reservation's lease. The range must be confirmed before the lease expires. 0 if the range was released.
+    pub(crate) lease: ProducerId,
+}
+
+impl StoredValue for StoredReservation {
+    const FORMAT: u8 = 1;
+}

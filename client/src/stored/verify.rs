@@ -1,0 +1,142 @@
+//! Finds the stored values that cannot be decoded.
+
+use futures_util::future::try_join_all;
+
+use super::{Counter, DecodeError, StoredType, groups, health, ids, kinds, locks};
+use crate::{
+    Kv, KvError, RangeQuery,
+    protocol::stored::{AuditEntry, ConsumerGroupState, Gauge, Heartbeat, InitialBacklogCount},
+};
+
+/// The types that the brokers and this library store.
+pub const STORED_TYPES: &[StoredType] = &[
+    StoredType::new::<AuditEntry>(kinds::AUDIT_ENTRY),
+    StoredType::new::<locks::StoredLockEntry>(kinds::LOCK_ENTRY),
+    StoredType::new::<locks::RejectedWriteReport>(locks::REJECTED_WRITE),
+    StoredType::new::<Counter>(ids::NEXT),
+    StoredType::new::<Counter>(ids::START),
+    StoredType::new::<ids::StoredReservation>(ids::RESERVATION),
+    StoredType::new::<ConsumerGroupState>(kinds::GROUP_OFFSET),
+    StoredType::new::<InitialBacklogCount>(kinds::GROUP_BACKLOG),
+    StoredType::new::<groups::ApplicationState>(groups::STATE),
+    StoredType::new::<groups::StoredDeadLetter>(kinds::DEAD_LETTER),
+    StoredType::new::<groups::DeadLetterOverflow>(groups::DEAD_LETTER_OVERFLOW),
+    StoredType::new::<health::HealthReport>(health::REPORT),
+    StoredType::new::<Heartbeat>(kinds::HEARTBEAT),
+    StoredType::new::<Gauge>(kinds::GAUGE),
+];
+
+/// Returns the first key of each type whose value cannot be decoded.
+///
+/// With a `limit`, reads at most that many keys of each type, and at most one response of 1 MiB. Otherwise reads all.
+///
+/// # Errors
+///
+/// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+pub async fn find_undecodable(
+    kv: &Kv,
+    types: &[StoredType],
+    limit: Option<u32>,
+) -> Result<Vec<DecodeError>, KvError> {
+    let scans = types.iter().map(|stored_type| first_undecodable(kv, stored_type, limit));
+    Ok(try_join_all(scans).await?.into_iter().flatten().collect())
+}
+
+async fn first_undecodable(
+    kv: &Kv,
+    stored_type: &StoredType,
+    limit: Option<u32>,
+) -> Result<Option<DecodeError>, KvError> {
+    let mut unread = Some(stored_type.kind.all());
+    while let Some(keys) = unread {
+        let page = kv.range(RangeQuery::new(keys).limit(limit.unwrap_or(0))).await?.page;
+        if let Err(error) = page.items.iter().try_for_each(|item| stored_type.verify(item)) {
+            return Ok(Some(error));
+        }
+        unread = page.rest.filter(|_| limit.is_none());
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU32;
+
+    use super::*;
+    use crate::{
+        protocol::{
+            FenceScope, HashPartition, Offset, ProcessedRecordCounts, ProducerId, RecordFilter, Revision,
+            Token,
+        },
+        stored::GoldenSamples,
+    };
+
+    fn sample_group() -> ConsumerGroupState {
+        let partition = HashPartition { number: 1, of: NonZeroU32::new(4).unwrap() };
+        ConsumerGroupState {
+            name: "billing/1".into(),
+            position: Offset(300),
+            filter: RecordFilter {
+                producer: Some("shop".into()),
+                keys: Some("eu/".into()),
+                partition: Some(partition),
+                ..RecordFilter::topic("orders")
+            },
+            is_reset: true,
+            processed: ProcessedRecordCounts { earlier: 5, later: 6 },
+            partitions: None,
+            failures: 2,
+            consecutive_dead_letters: 3,
+            last_error: Some("timeout".into()),
+            updated_ms: 1000,
+        }
+    }
+
+    #[test]
+    fn stored_values_match_their_golden_bytes() {
+        let report = health::HealthReport {
+            problem: Some(health::Problem::critical("the ledger is full", "archive it")),
+            liveness: Some(health::Liveness {
+                timeout_s: 60,
+                impact: "Invoices wait".into(),
+                start_advice: "start it".into(),
+            }),
+        };
+        GoldenSamples::default()
+            .with(&AuditEntry {
+                at_ms: 1000,
+                client: "ops".into(),
+                change: "topic deleted".into(),
+                target: "orders".into(),
+                impersonator: Some("edge".into()),
+            })
+            .with(&locks::StoredLockEntry { is_held: true, value: "host-7".into() })
+            .with(&locks::RejectedWriteReport {
+                scope: FenceScope::Topic("orders".into()),
+                needed: Token(9),
+                at_ms: 1000,
+            })
+            .with(&Counter(4711))
+            .with(&ids::StoredReservation { end: 300, lease: ProducerId(7) })
+            .with(&sample_group())
+            .with(&InitialBacklogCount {
+                reset_revision: Revision(9),
+                records: 20,
+                first_unprocessed: Offset(300),
+            })
+            .with(&groups::ApplicationState("sum=7".into()))
+            .with(&groups::StoredDeadLetter {
+                reason: "exit code 1".into(),
+                at_ms: 1000,
+                producer: "shop".into(),
+                topic: Some(("orders".into(), Offset(3), Offset(300))),
+                batch: "start".into(),
+                has_overflow: true,
+            })
+            .with(&groups::DeadLetterOverflow("rest".into()))
+            .with(&report)
+            .with(&Heartbeat { at_ms: 1000 })
+            .with(&Gauge(300))
+            .assert_match(STORED_TYPES, concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stored-values.txt"));
+    }
+}

@@ -1,0 +1,138 @@
+//! The keys in which gateways store Kafka's state. `tools/gateway/README.md` specifies them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use sequor_client::{
+    Client, KvError, Offset, Transaction,
+    protocol::TopicId,
+    stored::{
+        DecodeErrorKind, KeyKind, Namespace, StoredType, StoredValue, find_undecodable,
+        health::{self, HealthKeys, HealthReport, Problem},
+    },
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::topics::config::TopicConfig;
+use crate::server::{error_response::error_chain, registry::NAMESPACE};
+
+/// The [`Compressed`] members of a group. The group's ACL rule covers the key, so that a commit can compare it.
+pub(super) const GROUP_MEMBERS: KeyKind = Namespace::GROUP.kind("kafka-members");
+/// A [`StoredTopicConfig`].
+pub(super) const TOPIC_CONFIG: KeyKind = NAMESPACE.kind("kafka-topic-config");
+/// The last [`ProducerSweep`].
+pub(super) const PRODUCER_SWEEP: KeyKind = NAMESPACE.kind("kafka-producer-sweep");
+
+const STORED_TYPES: &[StoredType] = &[
+    StoredType::new::<Compressed>(GROUP_MEMBERS),
+    StoredType::new::<StoredTopicConfig>(TOPIC_CONFIG),
+    StoredType::new::<ProducerSweep>(PRODUCER_SWEEP),
+];
+
+/// Interval at which a gateway checks that it can decode the stored values.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Another stored value as an LZ4 block, after its length.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Compressed(Bytes);
+
+impl StoredValue for Compressed {
+    const FORMAT: u8 = 1;
+}
+
+impl Compressed {
+    pub(super) fn new(value: &impl StoredValue) -> Self {
+        Self(lz4_flex::compress_prepend_size(&value.encode()).into())
+    }
+
+    pub(super) fn decompress<T: StoredValue>(&self) -> Result<T, DecodeErrorKind> {
+        // LZ4 cannot expand its input more than 255 times.
+        let content = lz4_flex::block::uncompressed_size(&self.0)
+            .and_then(|(length, block)| lz4_flex::decompress(block, length.min(255 * block.len())));
+        T::from_bytes(&content.map_err(|_| DecodeErrorKind::Malformed)?)
+    }
+}
+
+/// The settings that a client has given for a topic.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct StoredTopicConfig {
+    pub(super) topic: TopicId,
+    pub(super) config: TopicConfig,
+}
+
+impl StoredValue for StoredTopicConfig {
+    const FORMAT: u8 = 1;
+}
+
+/// The time and the end offset of the log at a sweep for idle producers.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct ProducerSweep {
+    pub(super) at_ms: i64,
+    pub(super) log_end: Offset,
+}
+
+impl StoredValue for ProducerSweep {
+    const FORMAT: u8 = 1;
+}
+
+/// Reports undecodable values to `sequor check`, which does not know these types. Never returns.
+pub(super) async fn verify_periodically(client: &Client) {
+    loop {
+        if let Err(error) = verify(client).await {
+            tracing::warn!("cannot verify the stored state of Kafka's clients: {}", error_chain(&error));
+        }
+        sleep(VERIFY_INTERVAL).await;
+    }
+}
+
+async fn verify(client: &Client) -> Result<(), KvError> {
+    const OBJECT: &str = "kafka";
+
+    let problem = find_undecodable(&client.kv(), STORED_TYPES, None).await?.pop().map(Problem::from);
+    let reported =
+        health::read(client, Some(NAMESPACE)).await?.into_iter().find(|object| object.name == OBJECT);
+    if problem != reported.and_then(|object| object.report.problem) {
+        let report = HealthKeys::new(NAMESPACE, OBJECT).put_report(&HealthReport { problem, liveness: None });
+        client.kv().transact(Transaction::new().then(report)).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_broker::testing::Cluster;
+    use sequor_client::stored::GoldenSamples;
+
+    use super::*;
+    use crate::kafka::groups::golden_samples;
+
+    const SWEEP: ProducerSweep = ProducerSweep { at_ms: 1000, log_end: Offset(300) };
+
+    #[test]
+    fn stored_values_match_their_golden_bytes() {
+        golden_samples(GoldenSamples::default())
+            .with(&SWEEP)
+            .with(&Compressed::new(&SWEEP))
+            .with(&StoredTopicConfig { topic: TopicId(7), config: TopicConfig::default() })
+            .assert_match(STORED_TYPES, concat!(env!("CARGO_MANIFEST_DIR"), "/stored-values.txt"));
+    }
+
+    #[tokio::test]
+    async fn undecodable_value_is_in_the_health_report_until_it_is_replaced() {
+        let cluster = Cluster::start(1).await.unwrap();
+        let client = Client::connect(&cluster.client_config()).await.unwrap();
+        let problem_with = async |value: Bytes| {
+            client.kv().put(PRODUCER_SWEEP.key("last"), value).await.unwrap();
+            verify(&client).await.unwrap();
+            health::read(&client, None).await.unwrap().remove(0).report.problem
+        };
+
+        let message = problem_with("\x09".into()).await.unwrap().message;
+        assert!(
+            message.contains("kafka-producer-sweep") && message.contains("format version 9"),
+            "{message}"
+        );
+        assert_eq!(problem_with(SWEEP.encode()).await, None);
+    }
+}

@@ -1,0 +1,157 @@
+//! An extension that neither the brokers nor the command know: its keys, ACL rule, quota, audit records and health.
+//! Also what `sequor check` reports about values that cannot be decoded.
+
+use sequor_client::{
+    Client, Config, KvError, Op, Transaction,
+    protocol::Rejection,
+    stored::{
+        self, KeyKind, Namespace, StoredValue,
+        health::{HealthKeys, HealthReport, Liveness, Problem},
+    },
+};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::runtime::Runtime;
+
+use crate::{
+    cluster::{Cluster, sequor, wait_for},
+    monitoring::{get, http, monitored_cluster},
+};
+
+const BILLING: Namespace = Namespace::new("example.billing");
+const LEDGER: KeyKind = BILLING.kind("definition");
+const INVOICE: KeyKind = BILLING.kind("invoice");
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Ledger {
+    currency: String,
+}
+
+impl StoredValue for Ledger {
+    const FORMAT: u8 = 1;
+}
+
+/// Connects as the principal `billing`, with these rules.
+fn connect(cluster: &Cluster, rules: &str) -> (Runtime, Client) {
+    let created =
+        sequor().args(["certs", "add-client"]).arg(cluster.path("made")).arg("billing").output().unwrap();
+    assert!(created.status.success(), "{created:?}");
+    cluster.ok(&["access", "grant", "billing", rules]);
+
+    let runtime = Runtime::new().unwrap();
+    let config = Config::load(cluster.path("made/billing.toml")).unwrap();
+    let client = runtime.block_on(Client::connect(&config)).unwrap();
+    (runtime, client)
+}
+
+fn stdout_of(cluster: &Cluster, args: &[&str]) -> String {
+    String::from_utf8(cluster.run(args).stdout).unwrap()
+}
+
+#[test]
+fn extension_has_its_own_keys_acl_rule_and_health_report() {
+    let cluster = monitored_cluster();
+    let (runtime, client) = connect(&cluster, "example.billing eu");
+    let write = |ops: Vec<Op>| {
+        runtime.block_on(client.kv().transact(ops.into_iter().fold(Transaction::new(), Transaction::then)))
+    };
+    let check = || stdout_of(&cluster, &["check"]);
+
+    // The rule covers the keys of its own object, and no others.
+    let ledger = Ledger { currency: "EUR".into() };
+    write(vec![Op::put(LEDGER.key("eu"), ledger.encode()), Op::put(INVOICE.subkey("eu", "7"), "")]).unwrap();
+    let item = runtime.block_on(client.kv().get(LEDGER.key("eu"))).unwrap().unwrap();
+    assert_eq!(Ledger::decode(&item), Ok(ledger));
+    for foreign in [Op::put(LEDGER.key("us"), ""), HealthKeys::new(BILLING, "us").put_heartbeat(0)] {
+        let denied = write(vec![foreign]).unwrap_err().rejection().unwrap().to_string();
+        assert!(denied.contains("sequor access grant billing 'example.billing us'"), "{denied}");
+    }
+    let audit = stdout_of(&cluster, &["access", "history", "-o", "json"]);
+    assert!(audit.contains(r#""change":"definition created","target":"example.billing eu""#), "{audit}");
+
+    // `check` follows the object from stopped through stalled to running.
+    let health = HealthKeys::new(BILLING, "eu");
+    let liveness =
+        Liveness { timeout_s: 600, impact: "Invoices wait".into(), start_advice: "start it".into() };
+    let mut report = HealthReport { problem: None, liveness: Some(liveness) };
+    write(vec![health.put_report(&report), health.put_heartbeat(0), health.put_gauge("unpaid_cents", 950)])
+        .unwrap();
+    let stopped =
+        "the example.billing eu has not been running since 1970-01-01T00:00:00Z. Invoices wait: start it";
+    assert!(check().contains(stopped), "{}", check());
+
+    let lock = client.lock(BILLING.lock_name("eu")).allow_reserved_name().value("host-7");
+    let lock = runtime.block_on(lock.acquire()).unwrap();
+    assert!(check().contains("Invoices wait: check the output of host-7"), "{}", check());
+
+    write(vec![health.put_heartbeat(runtime.block_on(client.time_ms()).unwrap())]).unwrap();
+    assert!(!check().contains("Invoices"), "{}", check());
+
+    report.problem = Some(Problem::critical("the ledger eu is full", "archive it"));
+    write(vec![health.put_report(&report)]).unwrap();
+    assert!(check().contains("CRITICAL the ledger eu is full: archive it"), "{}", check());
+
+    let gauge = r#"sequor_extension_value{extension="example.billing",name="eu",gauge="unpaid_cents"} 950"#;
+    wait_for("the gauge in the leader's metrics", || {
+        get(http(&cluster, cluster.leader()), "/metrics").1.contains(gauge).then_some(())
+    });
+
+    write(health.delete_all().into()).unwrap();
+    runtime.block_on(lock.release()).unwrap();
+    assert!(!check().contains("ledger") && !check().contains("Invoices"), "{}", check());
+}
+
+#[test]
+fn key_quota_counts_all_kinds_of_an_extension() {
+    let cluster = Cluster::start();
+    let (runtime, client) = connect(&cluster, "example.billing *");
+    let put = |kind: KeyKind, name| runtime.block_on(client.kv().put(kind.key(name), vec![0; 400]));
+    let exceeds_quota =
+        |error: KvError| matches!(error.rejection(), Some(Rejection::StorageQuotaExceeded { .. }));
+
+    // Keys that are older than the quota count too, but only those of the principal's object.
+    for (kind, name) in [(LEDGER, "eu"), (LEDGER, "asia"), (INVOICE, "us")] {
+        put(kind, name).unwrap();
+    }
+    cluster.ok(&["access", "grant", "billing", "example.billing eu, limit keys:1kB"]);
+    cluster.ok(&["access", "revoke", "billing", "example.billing *"]);
+    put(INVOICE, "eu").unwrap();
+    assert!(put(BILLING.kind("refund"), "eu/7").is_err_and(exceeds_quota));
+
+    runtime.block_on(client.kv().delete(LEDGER.range("eu"))).unwrap();
+    put(BILLING.kind("refund"), "eu/7").unwrap();
+}
+
+#[test]
+fn check_names_each_key_with_an_unknown_format_until_it_is_deleted() {
+    let cluster = Cluster::start();
+    let transact = |ops: Vec<_>| {
+        let transaction = json!({ "when": [], "then": ops, "else": [] }).to_string();
+        let (code, _, stderr) = cluster.run_with_input(&["kv", "txn"], transaction.as_bytes());
+        assert_eq!(code, 0, "{stderr}");
+    };
+
+    // No client can write the audit log.
+    let types =
+        [stored::STORED_TYPES, sequor_migrate_state::STORED_TYPES, sequor_capture_state::STORED_TYPES]
+            .concat();
+    let kinds = types.iter().map(|stored| stored.kind).filter(|kind| kind.namespace() != Namespace::AUDIT);
+    let keys: Vec<_> = kinds.map(|kind| String::from_utf8(kind.key("newer").into()).unwrap()).collect();
+    transact(keys.iter().map(|key| json!(["put", key, "\u{9}fields"])).collect());
+
+    let (code, report, _) = cluster.run_with_input(&["check"], b"");
+    assert_eq!(code, 2, "{report}");
+    for key in &keys {
+        let finding =
+            format!("{}: its value has the unknown format version 9", key.as_bytes().escape_ascii());
+        assert!(report.contains(&finding), "{finding} is missing in {report}");
+    }
+    for command in ["consumer list", "lock newer --show", "ids newer"] {
+        let (code, _, stderr) = cluster.run_with_input(&command.split(' ').collect::<Vec<_>>(), b"");
+        assert!(code != 0 && stderr.contains(r"\x00newer\x00"), "{command}: {stderr}");
+    }
+
+    transact(keys.iter().map(|key| json!(["del", key])).collect());
+    let report = stdout_of(&cluster, &["check", "--all-values"]);
+    assert!(report.starts_with("OK") || report.starts_with("WARNING"), "{report}");
+}
