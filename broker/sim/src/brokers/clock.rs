@@ -34,7 +34,7 @@ impl SimClock {
     }
 
     /// Returns a clock without drift.
-    #[cfg(feature = "virtual")]
+    #[cfg(any(test, feature = "virtual"))]
     pub(crate) fn exact() -> Self {
         Self { rate: PPM, offset_us: 0, wall_ms: START_WALL_MS }
     }

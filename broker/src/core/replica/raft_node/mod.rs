@@ -562,12 +562,12 @@ impl RaftNode {
             return Err(error);
         }
         self.stage(&ready)?;
+        let number = ready.number();
         self.unpersisted.push_back(UnpersistedReady {
-            number: ready.number(),
+            number,
             generation: self.log().generation(),
             messages: after_persist,
         });
-        let number = ready.number();
         self.raw.advance_append_async(ready);
         inject_bug!(PersistEarly, self.raw.on_persist_ready(number));
         inject_bug!(OwnUnsyncedCopy if self.is_leader(), self.raw.on_persist_ready(number));
