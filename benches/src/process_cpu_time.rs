@@ -1,6 +1,6 @@
 //! Reads the CPU time of processes from `/proc`.
 
-use std::fs;
+use procfs::process::Process;
 
 /// Length in microseconds of the tick in which Linux reports CPU time (`USER_HZ` is 100).
 const CPU_TICK_US: u64 = 10_000;
@@ -16,12 +16,8 @@ pub(crate) fn cpu_us(processes: &[u32]) -> Option<u64> {
 }
 
 fn process_cpu_us(process: u32) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    // The process name, in parentheses, may contain any character. User and system time are the 12th and 13th fields
-    // after it.
-    let (_, fields) = stat.rsplit_once(')')?;
-    let times = fields.split_whitespace().skip(11).take(2);
-    Some(times.filter_map(|field| field.parse::<u64>().ok()).sum::<u64>() * CPU_TICK_US)
+    let stat = Process::new(process.cast_signed()).ok()?.stat().ok()?;
+    Some((stat.utime + stat.stime) * CPU_TICK_US)
 }
 
 /// Returns the CPU time in microseconds used between two samples, or `None` if either is missing.

@@ -71,5 +71,5 @@ case "$*" in *"--point 2 "*) echo 1e9 ;; *) exit 9 ;; esac"#;
         "a short run has no verdict"
     );
     let chart = fs::read_to_string(dir.path().join("clients.svg")).unwrap();
-    assert!(chart.contains(">baseline<") && chart.contains(">this build<"), "{chart}");
+    assert!(chart.contains("\nbaseline\n") && chart.contains("\nthis build\n"), "{chart}");
 }

@@ -10,6 +10,8 @@ use std::{
     process::{Command, Stdio},
 };
 
+use snapbox::{Assert, Data, assert::Action};
+
 use crate::cluster::{sequor, stderr_of};
 
 /// Runs the program without a terminal, so that lines have their default width. Returns its stdout.
@@ -58,6 +60,7 @@ fn all() -> Vec<(Vec<String>, String)> {
 fn help_of_every_command_matches_its_golden_file() {
     let out_dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let write = std::env::var("SEQUOR_GOLDEN").is_ok_and(|value| value == "write");
+    let golden = Assert::new().action(if write { Action::Overwrite } else { Action::Verify });
     let all = all();
     for name in ["append", "tail", "completions", "man"] {
         assert!(all.iter().any(|(command, _)| *command == [name]), "{name} is not listed");
@@ -75,13 +78,7 @@ fn help_of_every_command_matches_its_golden_file() {
             _ => help.replace(shared, "Global options: as in help-status.txt\n"),
         };
         let path = out_dir.join(format!("help-{name}.txt"));
-        if write {
-            fs::create_dir_all(&out_dir).unwrap();
-            fs::write(&path, help).unwrap();
-        }
-        let expected =
-            fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-        assert_eq!(*help, expected, "{} differs from the current help", path.display());
+        golden.eq(help, Data::read_from(&path, None).raw());
     }
     let found = fs::read_dir(out_dir).unwrap().count();
     assert_eq!(found, all.len(), "a golden file is left over from a command that is gone");

@@ -2,8 +2,9 @@
 //!
 //! `/proc/PID/stat` counts in ticks of 10 ms, which is more than some of the measured operations take.
 
-use std::{collections::BTreeMap, fs, path::PathBuf};
+use std::collections::BTreeMap;
 
+use procfs::process::Process;
 use sequor_cli_common::exit_codes::{CliError, cannot};
 
 /// A running measurement of the CPU time of some processes. It omits threads that exit before the measurement ends; the
@@ -11,7 +12,7 @@ use sequor_cli_common::exit_codes::{CliError, cannot};
 #[derive(Debug)]
 pub(super) struct CpuMeter {
     processes: Vec<u32>,
-    start_ns: BTreeMap<PathBuf, u64>,
+    start_ns: BTreeMap<i32, u64>,
 }
 
 impl CpuMeter {
@@ -27,15 +28,16 @@ impl CpuMeter {
     }
 }
 
-fn thread_times_ns(processes: &[u32]) -> Result<BTreeMap<PathBuf, u64>, CliError> {
+fn thread_times_ns(processes: &[u32]) -> Result<BTreeMap<i32, u64>, CliError> {
     let mut times = BTreeMap::new();
     for process in processes {
-        let threads = fs::read_dir(format!("/proc/{process}/task"));
-        for thread in threads.map_err(cannot(format_args!("read the CPU time of process {process}")))? {
-            let path = thread?.path().join("schedstat");
-            let text = fs::read_to_string(&path).unwrap_or_default();
-            times.extend(text.split(' ').next().and_then(|ns| ns.parse().ok()).map(|ns| (path, ns)));
-        }
+        let threads = Process::new(process.cast_signed()).and_then(|process| process.tasks());
+        let threads = threads.map_err(cannot(format_args!("read the CPU time of process {process}")))?;
+        times.extend(
+            threads
+                .flatten()
+                .filter_map(|thread| Some((thread.tid, thread.schedstat().ok()?.sum_exec_runtime))),
+        );
     }
     if times.is_empty() {
         return Err(cannot("measure CPU time")("this kernel has no /proc/PID/schedstat"));

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 
-use bytes::Bytes;
 use futures_util::stream;
 use hyper::{Uri, http::uri::PathAndQuery};
 use hyper_util::{
@@ -11,87 +10,23 @@ use hyper_util::{
 };
 use prost::Message;
 use sequor_cli_common::exit_codes::{CliError, cannot};
+use sequor_etcd_messages::{
+    PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, WatchCreateRequest,
+    WatchRequest, WatchResponse,
+};
 use tokio::sync::mpsc;
 use tonic::{Request, Streaming, body::Body, client::Grpc};
 use tonic_prost::ProstCodec;
 
 use super::loads::VALUE;
 
-#[derive(Clone, Message)]
-struct PutRequest {
-    #[prost(string, tag = 1)]
-    key: String,
-    #[prost(bytes = "bytes", tag = 2)]
-    value: Bytes,
+fn put_request(key: String) -> PutRequest {
+    PutRequest { key: key.into(), value: VALUE, ..PutRequest::default() }
 }
 
-#[derive(Clone, Message)]
-struct PutResponse {
-    #[prost(message, required, tag = 1)]
-    header: ResponseHeader,
-}
-
-#[derive(Clone, Message)]
-struct ResponseHeader {
-    #[prost(int64, tag = 3)]
-    revision: i64,
-}
-
-#[derive(Clone, Message)]
-struct TxnRequest {
-    #[prost(message, repeated, tag = 2)]
-    success: Vec<RequestOp>,
-}
-
-#[derive(Clone, Message)]
-struct RequestOp {
-    #[prost(message, required, tag = 2)]
-    request_put: PutRequest,
-}
-
-#[derive(Clone, Message)]
-pub(super) struct RangeRequest {
-    #[prost(string, tag = 1)]
-    pub(super) key: String,
-    #[prost(string, tag = 2)]
-    pub(super) range_end: String,
-    #[prost(int64, tag = 3)]
-    pub(super) limit: i64,
-    #[prost(int64, tag = 4)]
-    pub(super) revision: i64,
-}
-
-#[derive(Clone, Message)]
-pub(super) struct RangeResponse {
-    #[prost(message, repeated, tag = 2)]
-    pub(super) kvs: Vec<Key>,
-    #[prost(bool, tag = 3)]
-    pub(super) more: bool,
-}
-
-/// The first field of etcd's `KeyValue` and `WatchCreateRequest`.
-#[derive(Clone, Message)]
-pub(super) struct Key {
-    #[prost(string, tag = 1)]
-    pub(super) key: String,
-}
-
-#[derive(Clone, Message)]
-struct WatchRequest {
-    #[prost(message, required, tag = 1)]
-    create_request: Key,
-}
-
-#[derive(Clone, Message)]
-struct WatchResponse {
-    #[prost(bool, tag = 3)]
-    created: bool,
-    #[prost(bool, tag = 4)]
-    canceled: bool,
-    #[prost(string, tag = 6)]
-    cancel_reason: String,
-    #[prost(message, repeated, tag = 11)]
-    events: Vec<()>,
+fn watch_request(key: String) -> WatchRequest {
+    let create = WatchCreateRequest { key: key.into(), ..WatchCreateRequest::default() };
+    WatchRequest { create_request: Some(create), ..WatchRequest::default() }
 }
 
 /// A client with one HTTP/2 connection, which it opens for its first call.
@@ -121,15 +56,16 @@ impl EtcdClient {
 
     /// Writes a key, and returns the new revision.
     pub(super) async fn put(&mut self, key: &str) -> Result<i64, CliError> {
-        let response: PutResponse =
-            self.call("/etcdserverpb.KV/Put", PutRequest { key: key.to_owned(), value: VALUE }).await?;
-        Ok(response.header.revision)
+        let response: PutResponse = self.call("/etcdserverpb.KV/Put", put_request(key.to_owned())).await?;
+        Ok(response.header.unwrap_or_default().revision)
     }
 
     /// Writes keys in one transaction.
     pub(super) async fn put_all(&mut self, keys: impl Iterator<Item = String>) -> Result<(), CliError> {
-        let success = keys.map(|key| RequestOp { request_put: PutRequest { key, value: VALUE } }).collect();
-        self.call("/etcdserverpb.KV/Txn", TxnRequest { success }).await
+        let success = keys
+            .map(|key| RequestOp { request_put: Some(put_request(key)), ..RequestOp::default() })
+            .collect();
+        self.call("/etcdserverpb.KV/Txn", TxnRequest { success, ..TxnRequest::default() }).await
     }
 
     pub(super) async fn range(&mut self, request: RangeRequest) -> Result<RangeResponse, CliError> {
@@ -140,9 +76,8 @@ impl EtcdClient {
     pub(super) async fn watch(&mut self, key: String) -> Result<WatchStream, CliError> {
         let (keys, mut receiver) = mpsc::unbounded_channel();
         keys.send(key).expect("the receiver exists");
-        let requests = stream::poll_fn(move |context| {
-            receiver.poll_recv(context).map(|key| Some(WatchRequest { create_request: Key { key: key? } }))
-        });
+        let requests =
+            stream::poll_fn(move |context| receiver.poll_recv(context).map(|key| key.map(watch_request)));
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let call = self.grpc.streaming(Request::new(requests), path, ProstCodec::default());
         let responses = call.await.map_err(cannot("open a watch stream"))?.into_inner();

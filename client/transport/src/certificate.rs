@@ -36,8 +36,7 @@ pub fn ca_expiry_time(authorities: &[CertificateDer<'_>]) -> Option<u64> {
 #[must_use]
 pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let subject: Name = field(certificate, SUBJECT_FIELD)?.decode_as().ok()?;
-    let attributes = subject.0.iter().flat_map(|part| part.0.iter());
-    let mut names = attributes.filter(|attribute| attribute.oid == COMMON_NAME);
+    let mut names = subject.iter().filter(|attribute| attribute.oid == COMMON_NAME);
     let name = names.next().filter(|_| names.next().is_none())?;
     String::from_utf8(name.value.value().to_vec()).ok()
 }

@@ -241,7 +241,7 @@ async fn open_socket(
 
 /// Computes the SCRAM channel binding data for a certificate: `tls-server-end-point` of RFC 5929.
 fn channel_binding(certificate: &[u8]) -> Option<Vec<u8>> {
-    let algorithm = Certificate::from_der(certificate).ok()?.signature_algorithm.oid.to_string();
+    let algorithm = Certificate::from_der(certificate).ok()?.signature_algorithm().oid.to_string();
     // Select the hash function from the certificate's RSA or ECDSA signature algorithm.
     let hash = match &*algorithm {
         "1.2.840.113549.1.1.5" | "1.2.840.113549.1.1.11" | "1.2.840.10045.4.3.2" => &digest::SHA256,

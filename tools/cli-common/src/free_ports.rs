@@ -5,7 +5,6 @@
 //! socket that is named after the port. Other processes that use this module see that socket and pick other ports.
 
 use std::{
-    fs,
     io::{self, ErrorKind},
     net::{Ipv4Addr, SocketAddr},
     ops::Range,
@@ -70,15 +69,9 @@ fn reserve_port(port: u16) -> io::Result<UnixDatagram> {
 /// Returns the ports that are in use, as listed in `/proc/net`. Probing with `bind` would be racy: a process spawned
 /// concurrently by another thread inherits the socket, and briefly holds the port after it is closed here.
 fn ports_in_use() -> io::Result<Vec<u16>> {
-    let mut ports = Vec::new();
-    for table in ["/proc/net/udp", "/proc/net/tcp"] {
-        let table = fs::read_to_string(table)?;
-        let addresses = table.lines().skip(1).filter_map(|line| line.split_whitespace().nth(1));
-        ports.extend(
-            addresses.filter_map(|address| u16::from_str_radix(address.rsplit(':').next()?, 16).ok()),
-        );
-    }
-    Ok(ports)
+    let udp = procfs::net::udp().map_err(io::Error::other)?.into_iter().map(|socket| socket.local_address);
+    let tcp = procfs::net::tcp().map_err(io::Error::other)?.into_iter().map(|socket| socket.local_address);
+    Ok(udp.chain(tcp).map(|address| address.port()).collect())
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! a signal: 128 plus the signal number.
 
 use std::{
-    fs, io,
+    io,
     os::unix::net,
     sync::Arc,
     time::{Duration, Instant},
@@ -30,10 +30,8 @@ const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_millis(200);
 
 /// Whether the parent process made this program ignore the signal, as `nohup` does. False without `/proc`.
 fn is_ignored(number: i32) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let ignored = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    ignored & 1 << (number - 1) != 0
+    let status = procfs::process::Process::myself().and_then(|process| process.status());
+    status.is_ok_and(|status| status.sigign & 1 << (number - 1) != 0)
 }
 
 /// A signal that terminates a command. As an error, it means that the command did not finish.

@@ -1,12 +1,12 @@
 //! Collects information about the benchmark host, which is needed to interpret the results.
 
 use std::{
-    fs,
     path::{self, Path},
     thread,
     time::SystemTime,
 };
 
+use procfs::{CpuInfo, Current as _, LoadAverage, Meminfo};
 use rustix::{fs::statfs, system::uname};
 use serde::Serialize;
 
@@ -47,25 +47,19 @@ pub struct HostInfo {
 impl HostInfo {
     /// Collects the information about this host. `dir` is the directory for the logs, which need not exist yet.
     pub fn read(dir: Option<&Path>) -> Self {
-        let text = |path| fs::read_to_string(path).unwrap_or_default();
-        let named = |text: &str, name: &str| {
-            let line = text.lines().find(|line| line.starts_with(name));
-            line.and_then(|line| line.split_once(':')).map(|(_, value)| value.trim().to_owned())
-        };
-        let memory = named(&text("/proc/meminfo"), "MemTotal").unwrap_or_default();
-        let kib: u64 = memory.split(' ').next().and_then(|kib| kib.parse().ok()).unwrap_or(0);
-        let load = text("/proc/loadavg");
+        let cpus = CpuInfo::current().ok();
         let system = uname();
         let words = [system.sysname(), system.release(), system.machine()].map(|word| word.to_string_lossy());
         Self {
             sequor: env!("CARGO_PKG_VERSION"),
             optimised: !cfg!(debug_assertions),
             system: words.join(" "),
-            processor: named(&text("/proc/cpuinfo"), "model name").unwrap_or_else(|| "unknown".to_owned()),
+            processor: cpus.as_ref().and_then(|cpus| cpus.model_name(0)).unwrap_or("unknown").to_owned(),
             processors: thread::available_parallelism().map_or(1, Into::into),
-            memory_bytes: kib << 10,
+            memory_bytes: Meminfo::current().map_or(0, |memory| memory.mem_total),
             filesystem: dir.and_then(filesystem),
-            load_average: load.split(' ').next().and_then(|load| load.parse().ok()).unwrap_or(0.0),
+            load_average: LoadAverage::current()
+                .map_or(0.0, |load| (f64::from(load.one) * 100.0).round() / 100.0),
         }
     }
 

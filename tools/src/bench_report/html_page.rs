@@ -6,19 +6,13 @@ use std::fmt::Write as _;
 
 use super::{
     escape,
-    svg_line_chart::{Chart, LINE_COLOURS},
+    svg_line_chart::{Chart, dark_theme_css},
 };
 
-/// The colours that replace the charts' line colours in the dark theme.
-const DARK_LINE_COLOURS: [&str; LINE_COLOURS.len()] =
-    ["#56b4e9", "#ff9e5e", "#4fd1a5", "#f0a6cf", "#9ad7ff", "#f0c95a", "#b3a7f5", "#b4c0c5"];
-
-/// The stylesheet. The classes from `paper` to `warning` also occur in the charts.
 const STYLE: &str = "\
-:root{--paper:#ffffff;--ink:#1b1f24;--faint:#59636e;--grid:#d9dee3;--warning:#b3261e;--band:#f4f6f8}\
+:root{--paper:#ffffff;--ink:#1b1f24;--faint:#59636e;--warning:#b3261e;--band:#f4f6f8}\
 @media (prefers-color-scheme:dark){\
-:root{--paper:#14171a;--ink:#e6e9ec;--faint:#9aa4ad;--grid:#343a40;--warning:#ff8a80;--band:#1d2125}}\
-.paper{color:var(--paper)}.ink{color:var(--ink)}.faint{color:var(--faint)}.grid{color:var(--grid)}\
+:root{--paper:#14171a;--ink:#e6e9ec;--faint:#9aa4ad;--warning:#ff8a80;--band:#1d2125}}\
 .warning{color:var(--warning);font-weight:600}\
 body{background:var(--paper);color:var(--ink);font:15px/1.5 system-ui,sans-serif;margin:0}\
 main{max-width:1080px;margin:0 auto;padding:24px}\
@@ -105,13 +99,12 @@ impl HtmlPage {
     /// Returns the HTML document.
     pub fn render(&self) -> String {
         let Self { title, body } = self;
-        let line_rule = |(line, colour)| format!(".line{line}{{color:{colour}}}");
-        let dark_lines: String = DARK_LINE_COLOURS.into_iter().enumerate().map(line_rule).collect();
+        let dark_charts = dark_theme_css();
         format!(
             "<!DOCTYPE html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"/>\
              <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"/>\
              <meta name=\"color-scheme\" content=\"light dark\"/><title>{title}</title>\n\
-             <style>{STYLE}@media (prefers-color-scheme:dark){{{dark_lines}}}</style></head>\n\
+             <style>{STYLE}@media (prefers-color-scheme:dark){{{dark_charts}}}</style></head>\n\
              <body><main>{body}</main></body></html>\n"
         )
     }
@@ -163,12 +156,13 @@ mod tests {
 
     #[test]
     fn themes_set_every_colour_of_a_chart() {
-        let (page, svg) = (page(), example().svg());
-        let classes: Vec<_> =
-            svg.split("class=\"").skip(1).map(|rest| rest.split('"').next().unwrap()).collect();
-        assert_eq!(classes.len(), svg.matches("=\"#").count(), "each colour has a class");
-        for class in classes {
-            assert!(page.contains(&format!(".{class}{{color:")), "{class} has no rule");
+        let page = page();
+        let svg = example().svg();
+        let colours: Vec<_> =
+            svg.split([' ', '/', '>']).filter(|attribute| attribute.contains("=\"#")).collect();
+        assert!(!colours.is_empty());
+        for attribute in colours {
+            assert!(page.contains(&format!("[{attribute}]{{")), "{attribute} has no rule");
         }
     }
 }

@@ -10,34 +10,73 @@
 //! ```
 //!
 //! All text is outside the plot area, so no label can cover a line. The background is opaque, so the chart is also
-//! legible on a dark page. Each colour comes with a CSS class, through which a page's theme can replace it.
+//! legible on a dark page. A page's dark theme can replace each colour: see `dark_theme_css`.
 
-use std::{fmt::Write as _, ops::Range};
+use std::ops::Range;
+
+use plotters::{coord::Shift, element::DashedPathElement, prelude::*};
 
 use super::escape;
 
 /// Width of a chart in pixels. All other lengths in this file are in pixels, too.
-const WIDTH: f64 = 800.0;
-const MARGIN: f64 = 16.0;
+const WIDTH: i32 = 800;
+const MARGIN: i32 = 16;
 /// The left and the right edge of the plot area.
-const PLOT_X: Range<f64> = 92.0..772.0;
-const PLOT_HEIGHT: f64 = 340.0;
+const PLOT_X: Range<i32> = 92..772;
+/// Height of the plot area, with its margins and the x axis.
+const PLOT_HEIGHT: i32 = 416;
 /// Height of a line of text.
-const TEXT_HEIGHT: f64 = 22.0;
+const TEXT_HEIGHT: i32 = 22;
 /// Estimated average width of a character. The real width depends on the viewer's font.
 const CHARACTER_WIDTH: f64 = 7.5;
 /// Width of the sample of a line in the legend.
-const LEGEND_SAMPLE_WIDTH: f64 = 32.0;
+const LEGEND_SAMPLE_WIDTH: i32 = 32;
+const FONT: &str = "Helvetica, Arial, sans-serif";
+/// The size of normal text, as plotters measures it: the height of a line.
+const FONT_SIZE: f64 = 17.4;
 
+/// A colour as `0xRRGGBB`, in the light and in the dark theme.
+#[derive(Clone, Copy)]
+struct Colour(u32, u32);
+
+const BACKGROUND: Colour = Colour(0xffffff, 0x14171a);
+const TEXT: Colour = Colour(0x1b1f24, 0xe6e9ec);
+const FAINT: Colour = Colour(0x59636e, 0x9aa4ad);
+const GRID: Colour = Colour(0xd9dee3, 0x343a40);
+const WARNING: Colour = Colour(0xb3261e, 0xff8a80);
 /// Colourblind-friendly line colours. Further lines reuse them.
-pub(super) const LINE_COLOURS: [&str; 8] =
-    ["#0072b2", "#c84e00", "#007a5a", "#a8437e", "#2d8fc4", "#a87400", "#5a4fa0", "#59666b"];
-/// The attributes that select the colour of the background. Those for text, grid and warnings follow.
-const PAPER: &str = r##"class="paper" color="#ffffff""##;
-const INK: &str = r##"class="ink" color="#1b1f24""##;
-const FAINT: &str = r##"class="faint" color="#59636e""##;
-const GRID: &str = r##"class="grid" color="#d9dee3""##;
-const WARNING: &str = r##"class="warning" color="#b3261e""##;
+const LINE_COLOURS: [Colour; 8] = [
+    Colour(0x0072b2, 0x56b4e9),
+    Colour(0xc84e00, 0xff9e5e),
+    Colour(0x007a5a, 0x4fd1a5),
+    Colour(0xa8437e, 0xf0a6cf),
+    Colour(0x2d8fc4, 0x9ad7ff),
+    Colour(0xa87400, 0xf0c95a),
+    Colour(0x5a4fa0, 0xb3a7f5),
+    Colour(0x59666b, 0xb4c0c5),
+];
+
+impl Colour {
+    fn light(self) -> RGBColor {
+        let [_, red, green, blue] = self.0.to_be_bytes();
+        RGBColor(red, green, blue)
+    }
+
+    fn text(self, size: f64, style: FontStyle) -> TextStyle<'static> {
+        (FONT, size, style).into_font().color(&self.light())
+    }
+}
+
+/// Returns the CSS rules that give a chart its dark colours.
+pub(super) fn dark_theme_css() -> String {
+    let rules = |Colour(light, dark)| {
+        ["fill", "stroke"].map(|name| format!(r##"[{name}="#{light:06X}"]{{{name}:#{dark:06x}}}"##))
+    };
+    [BACKGROUND, TEXT, FAINT, GRID, WARNING].into_iter().chain(LINE_COLOURS).flat_map(rules).collect()
+}
+
+type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
+type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
 /// How values map to positions on an axis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,25 +142,23 @@ pub fn format_axis_count(value: f64) -> String {
 }
 
 impl XAxis {
-    /// Returns the horizontal position of a value in pixels.
-    fn pixel(&self, value: f64) -> f64 {
-        let coordinate = |value: f64| match self.scale {
-            AxisScale::Log => value.max(f64::MIN_POSITIVE).log10(),
+    /// Returns the coordinate of a value on a logarithmic axis, on which powers of ten are evenly spaced.
+    fn coordinate(&self, value: f64) -> f64 {
+        match self.scale {
+            AxisScale::Log => value.max(f64::MIN_POSITIVE),
             AxisScale::Categorical => {
-                self.ticks.iter().position(|(tick, _)| *tick == value).unwrap_or(0) as f64
+                10_f64.powi(self.ticks.iter().position(|(tick, _)| *tick == value).unwrap_or(0) as i32)
             }
-        };
-        let [first, last] = [self.ticks.first(), self.ticks.last()]
-            .map(|tick| tick.map_or(0.0, |(tick, _)| coordinate(*tick)));
-        // Add a margin at both ends, which also gives a single value a nonempty range.
-        let margin = ((last - first) * 0.04).max(0.05);
-        interpolate(coordinate(value), &(first - margin..last + margin), &PLOT_X)
+        }
     }
-}
 
-/// Maps a value linearly from one range to another.
-fn interpolate(value: f64, from: &Range<f64>, to: &Range<f64>) -> f64 {
-    to.start + (value - from.start) / (from.end - from.start) * (to.end - to.start)
+    fn range(&self) -> Range<f64> {
+        let [first, last] = [self.ticks.first(), self.ticks.last()]
+            .map(|tick| tick.map_or(1.0, |(tick, _)| self.coordinate(*tick)));
+        // Add a margin at both ends, which also gives a single value a nonempty range.
+        let margin = (last / first).powf(0.04).max(1.12);
+        first / margin..last * margin
+    }
 }
 
 /// Returns the range of decimal exponents that covers all positive values, and the tick values in that range: the
@@ -139,153 +176,120 @@ fn log_axis(values: impl Iterator<Item = f64>) -> (Range<f64>, Vec<f64>) {
     (range, ticks)
 }
 
-fn text_width(text: &str) -> f64 {
-    text.chars().count() as f64 * CHARACTER_WIDTH
+fn text_width(text: &str) -> i32 {
+    (text.chars().count() as f64 * CHARACTER_WIDTH) as i32
 }
 
 impl Chart {
     /// Renders the chart as a self-contained SVG document, 800 pixels wide.
     pub fn svg(&self) -> String {
-        self.render(r#" xmlns="http://www.w3.org/2000/svg""#)
+        let mut svg = String::new();
+        self.draw(&mut svg).expect("drawing into a string cannot fail");
+        svg.replacen("<svg ", &format!(r#"<svg role="img" aria-label="{}" "#, escape(&self.title)), 1)
     }
 
     /// Renders the chart as an element of an HTML page, which needs no namespace.
     pub(super) fn inline_svg(&self) -> String {
-        self.render("")
+        self.svg().replacen(r#" xmlns="http://www.w3.org/2000/svg""#, "", 1)
     }
 
-    fn render(&self, namespace: &str) -> String {
-        let mut canvas = Canvas { elements: String::new(), y: MARGIN / 2.0 };
-        for warning in &self.warnings {
-            canvas.text_row(
-                MARGIN,
-                &format!(r#"{WARNING} font-weight="600""#),
-                &format!("Warning: {warning}"),
-            );
+    fn draw(&self, svg: &mut String) -> DrawResult {
+        let warning = |text| (format!("Warning: {text}"), WARNING.text(FONT_SIZE, FontStyle::Bold));
+        let mut headings: Vec<_> = self.warnings.iter().map(warning).collect();
+        headings.push((self.title.clone(), TEXT.text(1.28 * FONT_SIZE, FontStyle::Bold)));
+        headings.extend(
+            self.subtitle.iter().map(|text| (text.clone(), FAINT.text(FONT_SIZE, FontStyle::Normal))),
+        );
+
+        let name_offset = LEGEND_SAMPLE_WIDTH + MARGIN / 2;
+        let column_width = (WIDTH - PLOT_X.start) / 2;
+        let fits_column = |line: &DataSeries| name_offset + text_width(&line.name) <= column_width;
+        let legend = self.lines.chunks(if self.lines.iter().all(fits_column) { 2 } else { 1 });
+
+        let plot_top = MARGIN + TEXT_HEIGHT * headings.len() as i32;
+        let legend_top = plot_top + PLOT_HEIGHT;
+        let height = legend_top + TEXT_HEIGHT * legend.len() as i32 + MARGIN / 2;
+        let root = SVGBackend::with_string(svg, (WIDTH as u32, height as u32)).into_drawing_area();
+        root.fill(&BACKGROUND.light())?;
+
+        for (row, (text, style)) in (0..).zip(headings) {
+            root.draw_text(&text, &style, (MARGIN, MARGIN + row * TEXT_HEIGHT))?;
         }
-        canvas.y += MARGIN / 4.0;
-        canvas.text_row(MARGIN, &format!(r#"{INK} font-size="18" font-weight="600""#), &self.title);
-        self.subtitle.iter().for_each(|line| canvas.text_row(MARGIN, FAINT, line));
-        self.draw_plot(&mut canvas);
-        self.draw_x_labels(&mut canvas);
-        self.draw_legend(&mut canvas);
-        let (height, elements, title) = (canvas.y + MARGIN, canvas.elements, escape(&self.title));
-        format!(
-            "<svg{namespace} width=\"{WIDTH}\" height=\"{height}\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" \
-             aria-label=\"{title}\" font-family=\"Helvetica, Arial, sans-serif\" font-size=\"14\">\n\
-             <rect {PAPER} fill=\"currentColor\" width=\"{WIDTH}\" height=\"{height}\"/>\n{elements}</svg>\n"
-        )
+        self.draw_plot(&root, plot_top)?;
+        for (row, lines) in (0..).zip(legend) {
+            let y = legend_top + row * TEXT_HEIGHT;
+            for (x, line) in [PLOT_X.start, PLOT_X.start + column_width].into_iter().zip(lines) {
+                line.draw(&root, &[(x, y + 6), (x + LEGEND_SAMPLE_WIDTH, y + 6)])?;
+                root.draw_text(&line.name, &TEXT.text(FONT_SIZE, FontStyle::Normal), (x + name_offset, y))?;
+            }
+        }
+        root.present()
     }
 
-    /// Draws the grid, the y axis and the lines.
-    fn draw_plot(&self, canvas: &mut Canvas) {
-        let top = canvas.y + MARGIN;
-        let bottom = top + PLOT_HEIGHT;
+    /// Draws the axes, the grid and the lines.
+    fn draw_plot(&self, root: &Area<'_>, top: i32) -> DrawResult {
+        let x_axis = &self.x_axis;
+        let x_ticks = x_axis.ticks.iter().map(|(tick, _)| x_axis.coordinate(*tick)).collect();
         let (exponents, y_ticks) = log_axis(self.lines.iter().flat_map(|line| &line.points).map(|(_, y)| *y));
-        let y_pixel = |value: f64| interpolate(value.log10(), &exponents, &(bottom..top));
-        for tick in y_ticks {
-            let y = y_pixel(tick);
-            canvas.polyline(GRID, &[(PLOT_X.start, y), (PLOT_X.end, y)]);
-            let label = (self.format_y)(tick);
-            canvas.text((PLOT_X.start - 8.0, y + 5.0), &format!(r#"{INK} text-anchor="end""#), &label);
+        let y_range = 10_f64.powf(exponents.start)..10_f64.powf(exponents.end);
+        let area = root
+            .clone()
+            .shrink((MARGIN, top + MARGIN / 2), (PLOT_X.end - MARGIN, PLOT_HEIGHT - 3 * MARGIN / 2));
+        let mut plot = ChartBuilder::on(&area)
+            .x_label_area_size(2 * TEXT_HEIGHT + MARGIN / 2)
+            .y_label_area_size(PLOT_X.start - MARGIN)
+            .build_cartesian_2d(
+                x_axis.range().log_scale().with_key_points(x_ticks),
+                y_range.log_scale().with_key_points(y_ticks),
+            )?;
+
+        // Leave out a label that would overlap the previous one.
+        let mut labels = Vec::new();
+        let mut free_from = 0;
+        for (tick, label) in &x_axis.ticks {
+            let x = x_axis.coordinate(*tick);
+            let left = plot.backend_coord(&(x, 1.0)).0 - text_width(label) / 2;
+            if left >= free_from {
+                labels.push((x, label.as_str()));
+                free_from = left + text_width(label) + MARGIN / 2;
+            }
         }
-        for (tick, _) in &self.x_axis.ticks {
-            let x = self.x_axis.pixel(*tick);
-            canvas.polyline(GRID, &[(x, top), (x, bottom)]);
-        }
-        canvas.polyline(FAINT, &[(PLOT_X.start, top), (PLOT_X.start, bottom), (PLOT_X.end, bottom)]);
-        let (x, y) = (MARGIN + 11.0, top.midpoint(bottom));
-        let rotated = format!(r#"{INK} text-anchor="middle" transform="rotate(-90 {x} {y})""#);
-        canvas.text((x, y), &rotated, &self.y_title);
+
+        plot.configure_mesh()
+            .bold_line_style(GRID.light())
+            .axis_style(FAINT.light())
+            .label_style(TEXT.text(FONT_SIZE, FontStyle::Normal))
+            .x_desc(&x_axis.title)
+            .y_desc(&self.y_title)
+            .x_label_formatter(&|x| {
+                labels.iter().find(|(at, _)| at == x).map_or("", |(_, label)| label).into()
+            })
+            .y_label_formatter(&|y| (self.format_y)(*y))
+            .draw()?;
+
         for line in &self.lines {
             let points = line.points.iter().filter(|(_, y)| *y > 0.0);
-            let points: Vec<_> = points.map(|(x, y)| (self.x_axis.pixel(*x), y_pixel(*y))).collect();
-            // A single point has no line, so it always needs a dot.
-            let dots = if line.is_dashed && points.len() > 1 { &[][..] } else { &points };
-            canvas.series(line, &points, dots);
+            let pixels: Vec<_> =
+                points.map(|(x, y)| plot.backend_coord(&(x_axis.coordinate(*x), *y))).collect();
+            line.draw(root, &pixels)?;
         }
-        canvas.y = bottom;
-    }
-
-    /// Draws the labels and the title of the x axis. Leaves out a label that would overlap the previous one.
-    fn draw_x_labels(&self, canvas: &mut Canvas) {
-        let centred = format!(r#"{INK} text-anchor="middle""#);
-        canvas.y += TEXT_HEIGHT;
-        let mut free_from = 0.0;
-        for (tick, label) in &self.x_axis.ticks {
-            let (x, half_width) = (self.x_axis.pixel(*tick), text_width(label) / 2.0);
-            if x - half_width >= free_from {
-                canvas.text((x, canvas.y), &centred, label);
-                free_from = x + half_width + CHARACTER_WIDTH;
-            }
-        }
-        canvas.text_row(PLOT_X.start.midpoint(PLOT_X.end), &centred, &self.x_axis.title);
-    }
-
-    fn draw_legend(&self, canvas: &mut Canvas) {
-        let name_offset = LEGEND_SAMPLE_WIDTH + CHARACTER_WIDTH;
-        let column_width = (WIDTH - PLOT_X.start) / 2.0;
-        let fits_column = |line: &DataSeries| name_offset + text_width(&line.name) <= column_width;
-        let columns = if self.lines.iter().all(fits_column) { 2 } else { 1 };
-        canvas.y += MARGIN / 2.0;
-        for row in self.lines.chunks(columns) {
-            canvas.y += TEXT_HEIGHT;
-            for (x, line) in [PLOT_X.start, PLOT_X.start + column_width].into_iter().zip(row) {
-                let y = canvas.y - 5.0;
-                let dots = if line.is_dashed { &[][..] } else { &[(x + LEGEND_SAMPLE_WIDTH / 2.0, y)] };
-                canvas.series(line, &[(x, y), (x + LEGEND_SAMPLE_WIDTH, y)], dots);
-                canvas.text((x + name_offset, canvas.y), INK, &line.name);
-            }
-        }
+        Ok(())
     }
 }
 
-/// The SVG elements of a chart, which is drawn from top to bottom.
-struct Canvas {
-    elements: String,
-    /// The lower edge of what has been drawn.
-    y: f64,
-}
+impl DataSeries {
+    /// Draws a line through `pixels` in the style of this series.
+    fn draw(&self, root: &Area<'_>, pixels: &[(i32, i32)]) -> DrawResult {
+        let colour = LINE_COLOURS[self.colour % LINE_COLOURS.len()].light();
+        // A single point has no line, so it always needs a dot.
+        if self.is_dashed && pixels.len() > 1 {
+            return root.draw(&DashedPathElement::new(pixels.to_vec(), 7, 5, colour.stroke_width(2)));
+        }
 
-impl Canvas {
-    fn text(&mut self, (x, y): (f64, f64), attributes: &str, text: &str) {
-        let text = escape(text);
-        let _ = writeln!(
-            self.elements,
-            r#"<text x="{x:.1}" y="{y:.1}" {attributes} fill="currentColor">{text}</text>"#
-        );
-    }
-
-    /// Draws text below everything that has been drawn.
-    fn text_row(&mut self, x: f64, attributes: &str, text: &str) {
-        self.y += TEXT_HEIGHT;
-        self.text((x, self.y), attributes, text);
-    }
-
-    fn polyline(&mut self, attributes: &str, points: &[(f64, f64)]) {
-        let points = points.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect::<Vec<_>>().join(" ");
-        let _ = writeln!(
-            self.elements,
-            r#"<polyline points="{points}" {attributes} fill="none" stroke="currentColor"/>"#
-        );
-    }
-
-    /// Draws a line and dots in the style of a series.
-    fn series(&mut self, series: &DataSeries, line: &[(f64, f64)], dots: &[(f64, f64)]) {
-        let index = series.colour % LINE_COLOURS.len();
-        let colour = format!(r#"class="line{index}" color="{}""#, LINE_COLOURS[index]);
         // A solid line is translucent, so that a limit stays visible where the measurements reach it.
-        let (stroke, fill) = match series.is_dashed {
-            true => (r#"stroke-width="1.5" stroke-dasharray="7 5""#, "none"),
-            false => (r#"stroke-width="3.5" stroke-opacity="0.55" stroke-linejoin="round""#, "currentColor"),
-        };
-        self.polyline(&format!("{colour} {stroke}"), line);
-        for (x, y) in dots {
-            let _ = writeln!(
-                self.elements,
-                r#"<circle cx="{x:.1}" cy="{y:.1}" r="3.5" {colour} fill="{fill}" stroke="currentColor"/>"#
-            );
-        }
+        root.draw(&PathElement::new(pixels, colour.mix(0.55).stroke_width(4)))?;
+        let dot = ShapeStyle { filled: !self.is_dashed, ..colour.into() };
+        pixels.iter().try_for_each(|pixel| root.draw(&Circle::new(*pixel, 4, dot)))
     }
 }
 
@@ -312,12 +316,12 @@ mod tests {
     use super::*;
 
     /// Returns the position and the content of each text element.
-    fn texts(svg: &str) -> Vec<(f64, f64, &str)> {
-        let elements = svg.lines().filter_map(|line| line.strip_prefix("<text ")?.strip_suffix("</text>"));
-        elements
+    fn texts(svg: &str) -> Vec<(i32, i32, &str)> {
+        svg.split("<text ")
+            .skip(1)
             .map(|element| {
                 let number = |at| element.split('"').nth(at).unwrap().parse().unwrap();
-                (number(1), number(3), element.split('>').nth(1).unwrap())
+                (number(1), number(3), element.lines().nth(1).unwrap())
             })
             .collect()
     }
@@ -325,28 +329,31 @@ mod tests {
     #[test]
     fn all_text_is_outside_the_plot_area() {
         let svg = example().svg();
-        let axes = svg.lines().find(|line| line.starts_with("<polyline") && line.contains(FAINT)).unwrap();
-        let top: f64 = axes.split([',', ' ']).nth(2).unwrap().parse().unwrap();
+        let y_axis = svg.split("points=\"").nth(1).unwrap();
+        let coordinate = |at| y_axis.split([',', ' ']).nth(at).unwrap().parse::<i32>().unwrap();
+        let plot_y = coordinate(1)..coordinate(3);
+        assert!(plot_y.len() > 300, "{y_axis}");
         let texts = texts(&svg);
         assert!(texts.iter().any(|(_, _, text)| *text == "limit"), "the legend names the limit: {texts:?}");
-        for (x, baseline, text) in texts {
-            let is_outside =
-                x < PLOT_X.start || baseline < top || baseline - TEXT_HEIGHT >= top + PLOT_HEIGHT;
-            assert!(is_outside, "{text} at {x}, {baseline}");
+        for (x, y, text) in texts {
+            assert!(
+                x < PLOT_X.start || y + TEXT_HEIGHT <= plot_y.start || y > plot_y.end,
+                "{text} at {x}, {y}"
+            );
         }
     }
 
     #[test]
     fn warning_is_the_topmost_text() {
         let svg = example().svg();
-        let topmost = texts(&svg).into_iter().min_by(|one, other| one.1.total_cmp(&other.1)).unwrap();
+        let topmost = texts(&svg).into_iter().min_by_key(|(_, y, _)| *y).unwrap();
         assert_eq!(topmost.2, "Warning: busy");
     }
 
     #[test]
     fn overlapping_tick_label_is_left_out() {
         let svg = example().svg();
-        assert!(svg.contains(">1000<") && !svg.contains(">101<"), "{svg}");
+        assert!(svg.contains("\n1000\n") && !svg.contains("\n101\n"), "{svg}");
     }
 
     #[test]
@@ -363,6 +370,6 @@ mod tests {
     fn categorical_axis_spaces_its_values_evenly() {
         let ticks = [0.0, 5.0, 100.0].map(|tick| (tick, String::new())).to_vec();
         let axis = XAxis { title: String::new(), scale: AxisScale::Categorical, ticks };
-        assert_eq!(axis.pixel(5.0).round(), PLOT_X.start.midpoint(PLOT_X.end));
+        assert_eq!([0.0, 5.0, 100.0].map(|tick| axis.coordinate(tick)), [1.0, 10.0, 100.0]);
     }
 }

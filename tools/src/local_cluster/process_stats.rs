@@ -1,8 +1,6 @@
 //! Reads the CPU time, disk writes and memory of broker processes.
 
-use std::fs;
-
-use rustix::param::clock_ticks_per_second;
+use procfs::{ProcResult, process::Process};
 use sequor_cli_common::exit_codes::{CliError, cannot};
 
 /// Microseconds in a second.
@@ -27,18 +25,22 @@ impl ProcessStats {
     pub fn read(processes: &[u32]) -> Result<Self, CliError> {
         let mut all = Self::default();
         for process in processes {
-            let file = |name: &str| {
-                let path = format!("/proc/{process}/{name}");
-                fs::read_to_string(&path)
-                    .map_err(cannot(format_args!("read {path} for a broker's resource usage")))
-            };
-            all.cpu_us += cpu_us(&file("stat")?);
-            all.written_bytes += field(&file("io")?, "write_bytes:");
-            let status = file("status")?;
-            let memory = (field(&status, "RssAnon:") + field(&status, "RssShmem:")) << 10;
-            all.memory_bytes = all.memory_bytes.max(memory);
+            all.add_process(*process)
+                .map_err(cannot(format_args!("read the resource usage of the broker process {process}")))?;
         }
         Ok(all)
+    }
+
+    fn add_process(&mut self, id: u32) -> ProcResult<()> {
+        let process = Process::new(id.cast_signed())?;
+        let stat = process.stat()?;
+        let status = process.status()?;
+        let memory_kib = status.rssanon.unwrap_or(0) + status.rssshmem.unwrap_or(0);
+
+        self.cpu_us += (stat.utime + stat.stime) * SECOND_US / procfs::ticks_per_second();
+        self.written_bytes += process.io()?.write_bytes;
+        self.memory_bytes = self.memory_bytes.max(memory_kib << 10);
+        Ok(())
     }
 
     /// Returns the CPU time in microseconds used since an earlier sample.
@@ -47,31 +49,12 @@ impl ProcessStats {
     }
 }
 
-/// Parses the CPU time from `/proc/PID/stat`. The process name, in parentheses, may contain any character.
-fn cpu_us(stat: &str) -> u64 {
-    let fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace();
-    // Fields 14 and 15: `utime` and `stime`.
-    let ticks: u64 = fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum();
-    ticks * SECOND_US / clock_ticks_per_second().max(1)
-}
-
-/// Parses the number after a field name, or returns 0 if the field is missing.
-fn field(text: &str, name: &str) -> u64 {
-    let line = text.lines().find_map(|line| line.strip_prefix(name));
-    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn proc_files_are_parsed() {
-        let stat = "42 (a) b (c)) S 1 1 1 0 -1 4194560 1 0 0 0 250 50 0 0 20 0 4 0 100 1 2 3";
-        assert_eq!(cpu_us(stat), 300 * SECOND_US / clock_ticks_per_second());
-        assert_eq!(field("rchar: 1\nwrite_bytes: 4096\ncancelled_write_bytes: 7\n", "write_bytes:"), 4096);
-        assert_eq!(field("RssAnon:\t  1234 kB\n", "RssAnon:"), 1234);
-        assert_eq!(field("", "RssAnon:"), 0);
+    fn usage_is_read_only_for_an_existing_process() {
         let own = ProcessStats::read(&[std::process::id()]).unwrap();
         assert!(own.memory_bytes > 0);
         assert!(ProcessStats::read(&[0]).is_err());

@@ -2,6 +2,7 @@
 
 use std::{fmt, fs, path::Path};
 
+use procfs::{FromRead as _, process::Stat};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid};
 
 /// Maximum number of processes that a message lists.
@@ -33,20 +34,15 @@ impl ProcStat {
         Self::parse(&fs::read(format!("/proc/{pid}/stat")).ok()?)
     }
 
-    /// Parses `123 (name) S 1 …`. The name can contain spaces and parentheses.
     fn parse(stat: &[u8]) -> Option<Self> {
-        let stat = String::from_utf8_lossy(stat);
-        let (before, rest) = stat.rsplit_once(')')?;
-        let (pid, name) = before.split_once(" (")?;
-        let rest: Vec<_> = rest.split_whitespace().collect();
-        let id = |text: &str| text.parse().ok().filter(|id| *id > 0).and_then(Pid::from_raw);
+        let stat = Stat::from_read(stat).ok()?;
         Some(Self {
-            pid: id(pid)?,
-            parent: id(rest.get(1)?),
-            is_in_foreground: rest.get(2)? == rest.get(5)?,
-            name: name.to_owned(),
-            start_ticks: rest.get(19)?.parse().ok()?,
-            is_zombie: matches!(rest[0], "Z" | "X"),
+            pid: Pid::from_raw(stat.pid)?,
+            parent: Pid::from_raw(stat.ppid),
+            is_in_foreground: stat.pgrp == stat.tpgid,
+            name: stat.comm,
+            start_ticks: stat.starttime,
+            is_zombie: matches!(stat.state, 'Z' | 'X'),
         })
     }
 }
@@ -136,7 +132,7 @@ mod tests {
 
     #[test]
     fn stat_is_parsed_for_any_process_name() {
-        let rest = "4 4 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 987 1 1";
+        let rest = "4 4 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 987 1 1 0 0 0 0 0 0 0 0 0 0 0 0 0";
         let read = ProcStat::parse(format!("42 (a) b (c) Z 7 {rest}").as_bytes()).unwrap();
         assert_eq!((read.pid, read.parent), (Pid::from_raw(42).unwrap(), Pid::from_raw(7)));
         assert!(!read.is_in_foreground);

@@ -6,10 +6,10 @@ use ratatui_core::{
     buffer::Buffer,
     layout::Rect,
     style::{Color, Style},
-    symbols::bar,
     text::Line,
     widgets::Widget as _,
 };
+use ratatui_widgets::sparkline::Sparkline;
 use sequor_cli_common::{
     cluster_monitor::{ClusterEventKind, ClusterOverview},
     terminal::{
@@ -50,24 +50,12 @@ Columns:
 /// Number of polls that the chart in the detail view covers.
 const CHART_POINTS_MAX: usize = 300;
 /// Height of the chart in lines.
-const CHART_LINES: usize = 6;
+const CHART_LINES: u16 = 6;
 /// Number of lines reserved for events. The tables get the remaining space.
 const EVENTS_MIN: usize = 3;
 /// Number of lines reserved for the newest records, if at least `RECORDS_SCREEN_LINES_MIN` lines are available.
 const RECORD_LINES_MIN: usize = 7;
 const RECORDS_SCREEN_LINES_MIN: usize = 30;
-/// The block characters for one cell of the chart, in eighths.
-const EIGHTHS: [&str; 9] = [
-    " ",
-    bar::ONE_EIGHTH,
-    bar::ONE_QUARTER,
-    bar::THREE_EIGHTHS,
-    bar::HALF,
-    bar::FIVE_EIGHTHS,
-    bar::THREE_QUARTERS,
-    bar::SEVEN_EIGHTHS,
-    bar::FULL,
-];
 
 /// The interactive state of the dashboard: sort order, selection and chart history.
 #[derive(Debug, Default)]
@@ -150,18 +138,19 @@ impl DashboardState {
             Some(row) => self.details(row, width),
             None => self.main_view(&top_tables, overview, activity, (width, available_lines)),
         });
+        let text_height = u16::try_from(lines.len()).unwrap_or(u16::MAX);
         lines.resize(height.saturating_sub(1), Line::default());
         let enter = if self.shows_details { "back" } else { "details" };
         let order = if self.order == SortOrder::Name { "by name" } else { "by urgency" };
         let keys = format!("↑↓ select  tab next table  enter {enter}  s sorted {order}  ? help  q quit");
         lines.push(Line::styled(keys, Style::new().dim()));
         for (y, line) in (0..screen.area.height).zip(lines) {
-            let is_truncated = line.width() > width;
-            line.render(Rect::new(0, y, screen.area.width, 1), screen);
-            if is_truncated {
-                // Mark the line as truncated. Otherwise a cut-off number could be mistaken for a complete one.
-                screen.set_string(screen.area.width - 1, y, "…", Style::new());
-            }
+            draw_line(line, Rect::new(0, y, screen.area.width, 1), screen);
+        }
+
+        if let Some(row) = detail_row.filter(|_| !self.shows_help) {
+            let height = screen.area.height.saturating_sub(text_height).saturating_sub(1);
+            self.draw_chart(row, Rect::new(0, text_height, screen.area.width, height), screen);
         }
     }
 
@@ -246,19 +235,33 @@ impl DashboardState {
                 .iter()
                 .flat_map(|(name, value)| wrap(&format!("  {name:<18}"), value, width, Style::new())),
         );
-        if let Some(((name, _), points)) = row.chart.zip(self.charts.get(&row.key)) {
-            let points: Vec<_> = points.iter().skip(points.len().saturating_sub(width)).copied().collect();
-            let max = points.iter().copied().fold(0.0, f64::max);
-            let title =
-                format!("{name}, one column per poll; at most {}", format_thousands(max.round() as u64));
-            lines.extend([Line::default(), Line::styled(title, Style::new().bold())]);
-            lines.extend((0..CHART_LINES).rev().map(|line| {
-                let eighths = |value: &f64| (value / max.max(1.0) * (8 * CHART_LINES) as f64).ceil() as usize;
-                let part = |value| EIGHTHS[eighths(value).saturating_sub(8 * line).min(8)];
-                Line::raw(points.iter().map(part).collect::<String>())
-            }));
-        }
         lines
+    }
+
+    /// Draws the chart of a row's metric, after a blank line.
+    fn draw_chart(&self, row: &TopRow, area: Rect, screen: &mut Buffer) {
+        let Some(((name, _), points)) = row.chart.zip(self.charts.get(&row.key)) else { return };
+        let points = points.iter().skip(points.len().saturating_sub(area.width.into()));
+        let max = points.clone().copied().fold(0.0, f64::max);
+        let lines =
+            |first, height| Rect { y: area.y.saturating_add(first), height, ..area }.intersection(area);
+
+        let title = format!("{name}, one column per poll; at most {}", format_thousands(max.round() as u64));
+        draw_line(Line::styled(title, Style::new().bold()), lines(1, 1), screen);
+
+        // Rounding up to eighths of a line keeps small values visible.
+        let eighths = 8 * CHART_LINES;
+        let bars = points.map(|value| (value / max.max(1.0) * f64::from(eighths)).ceil() as u64);
+        Sparkline::default().data(bars).max(eighths.into()).render(lines(2, CHART_LINES), screen);
+    }
+}
+
+/// Draws a line, and marks it if it is truncated. Otherwise a cut-off number could be mistaken for a complete one.
+fn draw_line(line: Line<'_>, area: Rect, screen: &mut Buffer) {
+    let is_truncated = line.width() > area.width.into();
+    line.render(area, screen);
+    if is_truncated && !area.is_empty() {
+        screen.set_string(area.right() - 1, area.y, "…", Style::new());
     }
 }
 

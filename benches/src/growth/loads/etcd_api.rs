@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use sequor_cli_common::exit_codes::{CliError, CliExitCode};
+use sequor_etcd_messages::RangeRequest;
 use tokio::time::sleep;
 
 use super::{EtcdApiServers, PointSettings, Row};
-use crate::growth::etcd_client::{EtcdClient, RangeRequest, WatchStream};
+use crate::growth::etcd_client::{EtcdClient, WatchStream};
 
 /// Number of puts beside the unrelated watches.
 const PUTS: u64 = 200;
@@ -78,13 +79,19 @@ async fn paging_cpu_ms(servers: &mut EtcdApiServers, keys: u64) -> Result<f64, C
     let revision = servers.client.put("other").await? - 1;
 
     let meter = servers.cpu_meter()?;
-    let mut request = RangeRequest { key: key(0), range_end: "key0".to_owned(), limit: PAGE_KEYS, revision };
+    let mut request = RangeRequest {
+        key: key(0).into(),
+        range_end: "key0".into(),
+        limit: PAGE_KEYS,
+        revision,
+        ..RangeRequest::default()
+    };
     let mut read = 0;
     loop {
         let page = servers.client.range(request.clone()).await?;
         read += page.kvs.len() as u64;
         match page.kvs.last() {
-            Some(last) if page.more => request.key = format!("{}\0", last.key),
+            Some(last) if page.more => request.key = [&last.key[..], b"\0"].concat().into(),
             _ => break,
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    fs::{self, OpenOptions},
+    fs::OpenOptions,
     io,
     path::Path,
     process::{Child, Stdio},
@@ -11,6 +11,7 @@ use std::{
 };
 
 use clap::ValueEnum;
+use procfs::{FromRead as _, process::Status};
 
 /// Timeout for strace to attach to a process.
 const TRACE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -140,9 +141,7 @@ fn missing_ptrace_permission() -> Option<String> {
 fn is_traced(id: &str, tracing: &mut Child) -> io::Result<bool> {
     let start = Instant::now();
     while start.elapsed() < TRACE_TIMEOUT && tracing.try_wait()?.is_none() {
-        let status = fs::read_to_string(format!("/proc/{id}/status"))?;
-        let tracer = status.lines().find_map(|line| line.strip_prefix("TracerPid:"));
-        if tracer.is_some_and(|tracer| tracer.trim() != "0") {
+        if Status::from_file(format!("/proc/{id}/status")).map_err(io::Error::other)?.tracerpid != 0 {
             return Ok(true);
         }
         thread::sleep(TRACE_POLL_INTERVAL);

@@ -9,6 +9,7 @@
 
 use std::{fmt, fs, path::Path};
 
+use procfs::process::Process;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     terminal::humanize::{format_count, format_thousands},
@@ -42,12 +43,12 @@ pub(super) struct ProcessResourceUsage {
 impl ProcessResourceUsage {
     /// Reads the resource usage of a process, or returns `None` if `/proc` does not provide it.
     pub(super) fn read(process: u32) -> Option<Self> {
-        let process = Path::new("/proc").join(process.to_string());
-        let status = fs::read_to_string(process.join("status")).ok()?;
+        let process = Process::new(process.cast_signed()).ok()?;
+        let status = process.status().ok()?;
         Some(Self {
-            open_files: entries(&process.join("fd"))?,
-            threads: field(&status, "Threads:")?,
-            memory_bytes: field(&status, "RssAnon:")? << 10,
+            open_files: process.fd_count().ok()? as u64,
+            threads: status.threads,
+            memory_bytes: status.rssanon? << 10,
         })
     }
 
@@ -96,12 +97,6 @@ impl fmt::Display for ProcessResourceUsage {
 /// Returns the number of entries in a directory, or `None` if it cannot be read.
 fn entries(dir: &Path) -> Option<u64> {
     Some(fs::read_dir(dir).ok()?.count() as u64)
-}
-
-/// Parses the number after a field name in `/proc/PID/status`.
-fn field(status: &str, name: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-    line.split_whitespace().next()?.parse().ok()
 }
 
 #[cfg(all(test, target_os = "linux"))]

@@ -502,9 +502,8 @@ impl MetricsBuilder {
             MetricType::Counter,
             [(vec![], MetricValue::Float(used))],
         );
-        let pages = fs::read_to_string("/proc/self/statm").ok();
-        if let Some(pages) = pages.and_then(|text| text.split(' ').nth(1)?.parse::<u64>().ok()) {
-            let bytes = pages * page_size() as u64;
+        if let Ok(pages) = procfs::process::Process::myself().and_then(|process| process.statm()) {
+            let bytes = pages.resident * page_size() as u64;
             self.simple_gauge(
                 "process_resident_memory_bytes",
                 "Resident memory of the process, including the mapped parts of the log.",

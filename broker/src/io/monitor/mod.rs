@@ -20,7 +20,6 @@ pub(super) mod metrics;
 pub(super) mod published_status;
 
 use std::{
-    fs,
     future::ready,
     net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
@@ -212,9 +211,8 @@ async fn sample_resources(shared_state: &MonitorState, data: PathBuf) {
 
 /// Returns the resident memory of this process in bytes, excluding file-backed pages such as the log.
 fn own_memory() -> Option<u64> {
-    let text = fs::read_to_string("/proc/self/statm").ok()?;
-    let pages = |field| text.split(' ').nth(field)?.parse::<u64>().ok();
-    Some(pages(1)?.checked_sub(pages(2)?)? * page_size() as u64)
+    let pages = procfs::process::Process::myself().and_then(|process| process.statm()).ok()?;
+    Some(pages.resident.checked_sub(pages.shared)? * page_size() as u64)
 }
 
 #[cfg(test)]

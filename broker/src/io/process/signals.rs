@@ -16,7 +16,7 @@
 //! disk.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     future::pending,
     io, process,
     sync::{
@@ -190,10 +190,8 @@ impl SignalStreams {
 /// Returns whether the signal with this number is ignored, for example because the process was started by `nohup`.
 fn is_ignored(number: i32) -> bool {
     // The mask has one bit per signal, starting at signal 1. Without `/proc`, assume that no signal is ignored.
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let ignored = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    ignored & 1 << (number - 1) != 0
+    let status = procfs::process::Process::myself().and_then(|process| process.status());
+    status.is_ok_and(|status| status.sigign & 1 << (number - 1) != 0)
 }
 
 fn listen_unless_ignored(kind: SignalKind) -> io::Result<Option<Signal>> {

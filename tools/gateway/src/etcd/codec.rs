@@ -27,7 +27,7 @@ use tonic::{
 };
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
-use super::{errors::Result, json::JsonCodec};
+use super::{errors::Result, messages::JsonCodec};
 
 /// Maximum size of a request in bytes, as in etcd. The brokers' own limit is slightly less than half of this.
 const REQUEST_BYTES_MAX: usize = 2 << 20;

@@ -20,11 +20,11 @@ use super::{
     errors::{Result, StatusResultExt as _},
     lease,
     messages::{
-        CampaignResponse, DeleteRangeRequest, Header, HeaderResponse, KeyValue, LeaderKey, LeaderResponse,
+        CampaignResponse, DeleteRangeRequest, Header, HeaderResponse, LeaderKey, LeaderResponse,
         LeaseGrantRequest, LockResponse, ProclaimRequest, PutRequest, QueueRequest, RangeRequest,
         RangeResponse, UnlockRequest,
     },
-    range::{self, ASCEND, CREATE, DESCEND},
+    range::{self, ASCEND, CREATE, DESCEND, to_etcd_key_value},
     txn::{self, EtcdOp},
 };
 
@@ -265,7 +265,7 @@ impl ElectionObserver {
                 self.last_sent = leader.modified;
                 return Ok(LeaderResponse {
                     header: self.ctx.header(revision),
-                    kv: Some(KeyValue::from(leader)),
+                    kv: Some(to_etcd_key_value(leader)),
                 });
             }
         }

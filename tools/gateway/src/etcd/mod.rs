@@ -2,7 +2,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `messages.rs`, `json.rs`, `codec.rs`, `errors.rs` | messages and errors, in gRPC and JSON encoding |
+//! | `codec.rs`, `errors.rs` | messages and errors, in gRPC and JSON encoding |
 //! | `range.rs`, `range_counts.rs`, `txn.rs` | reads and writes |
 //! | `watch/`, `lease.rs` | watches and leases |
 //! | `lock_and_election.rs` | locks and elections |
@@ -13,10 +13,8 @@
 mod cluster;
 mod codec;
 mod errors;
-mod json;
 mod lease;
 mod lock_and_election;
-mod messages;
 mod range;
 mod range_counts;
 mod txn;
@@ -38,6 +36,7 @@ use axum::{
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use sequor_client::{Client, Kv, protocol::Revision};
+use sequor_etcd_messages as messages;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 

@@ -57,47 +57,53 @@ pub(super) fn revision(named: i64) -> Option<Revision> {
     (named > 0).then(|| Revision(named.cast_unsigned()))
 }
 
-impl From<protocol::KeyValue> for KeyValue {
-    fn from(item: protocol::KeyValue) -> Self {
-        Self {
-            key: item.key,
-            // A tombstone has only a key and a mod revision.
-            create_revision: if item.version == 0 { 0 } else { item.created.0.cast_signed() },
-            mod_revision: item.modified.0.cast_signed(),
-            version: item.version.cast_signed(),
-            value: item.value.unwrap_or_default(),
-            lease: item.lease.map_or(0, lease::to_lease_id),
-        }
+pub(super) fn to_etcd_key_value(item: protocol::KeyValue) -> KeyValue {
+    KeyValue {
+        key: item.key,
+        // A tombstone has only a key and a mod revision.
+        create_revision: if item.version == 0 { 0 } else { item.created.0.cast_signed() },
+        mod_revision: item.modified.0.cast_signed(),
+        version: item.version.cast_signed(),
+        value: item.value.unwrap_or_default(),
+        lease: item.lease.map_or(0, lease::to_lease_id),
     }
 }
 
-impl RangeRequest {
+/// Divides the work of a range request between the brokers and the gateway.
+pub(super) struct RangePlan<'a>(pub(super) &'a RangeRequest);
+
+impl RangePlan<'_> {
     fn has_filter(&self) -> bool {
-        [self.min_mod_revision, self.max_mod_revision, self.min_create_revision, self.max_create_revision]
-            != [0; 4]
+        [
+            self.0.min_mod_revision,
+            self.0.max_mod_revision,
+            self.0.min_create_revision,
+            self.0.max_create_revision,
+        ] != [0; 4]
     }
 
     /// Returns whether the brokers can select and sort the keys, so that the gateway does not have to.
     fn can_push_down(&self) -> bool {
-        self.count_only || self.sort_target == KEY && !self.has_filter()
+        self.0.count_only || self.0.sort_target == KEY && !self.has_filter()
     }
 
     fn limit(&self) -> Option<usize> {
-        usize::try_from(self.limit).ok().filter(|limit| *limit > 0)
+        usize::try_from(self.0.limit).ok().filter(|limit| *limit > 0)
     }
 
     /// Returns the query to send to the brokers.
     pub(super) fn query(&self) -> Result<RangeQuery> {
-        if !(UNSORTED..=DESCEND).contains(&self.sort_order) || !(KEY..=VALUE).contains(&self.sort_target) {
+        if !(UNSORTED..=DESCEND).contains(&self.0.sort_order) || !(KEY..=VALUE).contains(&self.0.sort_target)
+        {
             return Err(invalid("invalid sort option"));
         }
-        let limit = if self.count_only { Some(1) } else { self.limit().filter(|_| self.can_push_down()) };
+        let limit = if self.0.count_only { Some(1) } else { self.limit().filter(|_| self.can_push_down()) };
         Ok(RangeQuery {
-            keys: required_keys(&self.key, &self.range_end)?,
-            at: revision(self.revision),
+            keys: required_keys(&self.0.key, &self.0.range_end)?,
+            at: revision(self.0.revision),
             limit: limit.and_then(|limit| u32::try_from(limit).ok()).unwrap_or(0),
-            descending: self.can_push_down() && self.sort_order == DESCEND,
-            values: !self.count_only && (!self.keys_only || self.sort_target == VALUE),
+            descending: self.can_push_down() && self.0.sort_order == DESCEND,
+            values: !self.0.count_only && (!self.0.keys_only || self.0.sort_target == VALUE),
             count: limit.is_some(),
         })
     }
@@ -105,38 +111,36 @@ impl RangeRequest {
     /// Builds the response, without its header, from the query's results. `count` is the number of keys in the range.
     pub(super) fn build_response(&self, found: Vec<protocol::KeyValue>, count: u64) -> RangeResponse {
         let count = count.cast_signed();
-        if self.count_only {
+        if self.0.count_only {
             return RangeResponse { count, ..RangeResponse::default() };
         }
         let mut kvs: Vec<_> =
-            found.into_iter().map(KeyValue::from).filter(|kv| self.matches_filters(kv)).collect();
+            found.into_iter().map(to_etcd_key_value).filter(|kv| self.matches_filters(kv)).collect();
         let limit = self.limit().unwrap_or(usize::MAX);
-        if self.sort_order == UNSORTED && !self.has_filter() {
+        if self.0.sort_order == UNSORTED && !self.has_filter() {
             // Match etcd, which in this case applies the limit before it sorts the keys.
             kvs.truncate(limit.saturating_add(1));
         }
-        kvs.sort_by(
-            |one, other| {
-                if self.sort_order == DESCEND { self.order(other, one) } else { self.order(one, other) }
-            },
-        );
+        kvs.sort_by(|one, other| {
+            if self.0.sort_order == DESCEND { self.order(other, one) } else { self.order(one, other) }
+        });
         let more =
             if self.can_push_down() { count.cast_unsigned() > limit as u64 } else { kvs.len() > limit };
         kvs.truncate(limit);
-        for kv in kvs.iter_mut().filter(|_| self.keys_only) {
-            (kv.value, kv.lease) = (Bytes::new(), if self.sort_target == VALUE { kv.lease } else { 0 });
+        for kv in kvs.iter_mut().filter(|_| self.0.keys_only) {
+            (kv.value, kv.lease) = (Bytes::new(), if self.0.sort_target == VALUE { kv.lease } else { 0 });
         }
         RangeResponse { header: None, kvs, more, count }
     }
 
     fn matches_filters(&self, kv: &KeyValue) -> bool {
         let within = |min, value, max| min <= value && (max == 0 || value <= max);
-        within(self.min_mod_revision, kv.mod_revision, self.max_mod_revision)
-            && within(self.min_create_revision, kv.create_revision, self.max_create_revision)
+        within(self.0.min_mod_revision, kv.mod_revision, self.0.max_mod_revision)
+            && within(self.0.min_create_revision, kv.create_revision, self.0.max_create_revision)
     }
 
     fn order(&self, one: &KeyValue, other: &KeyValue) -> Ordering {
-        match self.sort_target {
+        match self.0.sort_target {
             VERSION => one.version.cmp(&other.version),
             CREATE => one.create_revision.cmp(&other.create_revision),
             MOD => one.mod_revision.cmp(&other.mod_revision),
@@ -146,12 +150,12 @@ impl RangeRequest {
     }
 
     fn reader(&self, ctx: &CallContext) -> Kv {
-        ctx.kv.with_reads(if self.serializable { ReadConsistency::Stale } else { ReadConsistency::Leader })
+        ctx.kv.with_reads(if self.0.serializable { ReadConsistency::Stale } else { ReadConsistency::Leader })
     }
 }
 
 pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<RangeResponse> {
-    let (kv, query) = (request.reader(&ctx), request.query()?);
+    let (kv, query) = (RangePlan(&request).reader(&ctx), RangePlan(&request).query()?);
     let known_count = ctx.user.range_counts.recall(&kv, &query).await;
     let query = RangeQuery { count: query.count && known_count.is_none(), ..query };
     let mut backoff = CasBackoff::new(ctx.client());
@@ -171,7 +175,10 @@ pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<Ran
         None => count(&kv, &query, &read, read.page.items.len()).await?,
     };
     ctx.user.range_counts.remember(&query, &read, count);
-    Ok(RangeResponse { header: ctx.header(read.revision), ..request.build_response(read.page.items, count) })
+    Ok(RangeResponse {
+        header: ctx.header(read.revision),
+        ..RangePlan(&request).build_response(read.page.items, count)
+    })
 }
 
 /// Implements `KV/RangeStream`: returns a range in chunks. The last chunk carries the header, the count and `more`.
@@ -180,14 +187,14 @@ pub(super) fn stream(ctx: CallContext, request: RangeRequest) -> EtcdMessageStre
         sort_target: if request.sort_order == UNSORTED { KEY } else { request.sort_target },
         ..request
     };
-    let first = match request.query() {
+    let first = match RangePlan(&request).query() {
         Ok(_)
             if request.sort_order == DESCEND
                 || request.sort_order == ASCEND && request.sort_target != KEY =>
         {
             Err(Status::unimplemented("RangeStream does not support custom sort orders"))
         }
-        Ok(_) if request.has_filter() => {
+        Ok(_) if RangePlan(&request).has_filter() => {
             Err(Status::unimplemented("RangeStream does not support revision filters"))
         }
         first => first,
@@ -198,13 +205,13 @@ pub(super) fn stream(ctx: CallContext, request: RangeRequest) -> EtcdMessageStre
         let (ctx, request) = (ctx.clone(), request.clone());
         async move {
             let Some((query, sent, first)) = state else { return Ok(None) };
-            let (kv, query) = (request.reader(&ctx), query?);
+            let (kv, query) = (RangePlan(&request).reader(&ctx), query?);
             let mut page = kv.range(query.clone()).await.or_status()?;
             let (revision, counted) = first.unwrap_or((page.revision, page.page.count));
             let (following, sent) = (query.next_page(&page), sent + page.page.items.len());
             let chunk = if following.is_some() {
                 RangeResponse {
-                    kvs: request.build_response(page.page.items, 0).kvs,
+                    kvs: RangePlan(&request).build_response(page.page.items, 0).kvs,
                     ..RangeResponse::default()
                 }
             } else {
@@ -212,7 +219,7 @@ pub(super) fn stream(ctx: CallContext, request: RangeRequest) -> EtcdMessageStre
                 let count = count(&kv, &query, &page, sent).await?;
                 RangeResponse {
                     header: ctx.header(revision),
-                    ..request.build_response(page.page.items, count)
+                    ..RangePlan(&request).build_response(page.page.items, count)
                 }
             };
             let state = following.map(|query| (Ok(query), sent, Some((revision, counted))));
@@ -247,7 +254,7 @@ pub(super) async fn hash(ctx: CallContext, request: AtRevision) -> Result<HashRe
         let page = ctx.kv.range(query.clone()).await.or_status()?;
         next = query.next_page(&page);
         for item in page.page.items {
-            hash.update(&prost::Message::encode_length_delimited_to_vec(&KeyValue::from(item)));
+            hash.update(&prost::Message::encode_length_delimited_to_vec(&to_etcd_key_value(item)));
         }
     }
     let (compact_revision, hash_revision) =

@@ -18,10 +18,10 @@ use super::{
     errors::{Result, StatusResultExt as _, error, invalid, timed_out},
     lease,
     messages::{
-        Compare, DeleteRangeRequest, DeleteRangeResponse, Header, KeyValue, PutRequest, PutResponse,
-        RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+        Compare, DeleteRangeRequest, DeleteRangeResponse, Header, PutRequest, PutResponse, RangeRequest,
+        RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
     },
-    range::{self, required_keys},
+    range::{self, RangePlan, required_keys, to_etcd_key_value},
 };
 use crate::server::error_response::error_chain;
 
@@ -63,7 +63,7 @@ pub(super) enum EtcdOp {
 
 impl EtcdOp {
     pub(super) fn range(request: RangeRequest) -> Result<Self> {
-        request.query().map(|query| Self::Range(request, query))
+        RangePlan(&request).query().map(|query| Self::Range(request, query))
     }
 
     pub(super) fn put(put: PutRequest) -> Result<Self> {
@@ -327,27 +327,28 @@ async fn build_response(
                     if is_complete { (got.items, got.count) } else { (seen(query.clone()).await?, None) };
                 let count = count.unwrap_or(items.len() as u64);
                 response.response_range =
-                    Some(RangeResponse { header, ..request.build_response(items, count) });
+                    Some(RangeResponse { header, ..RangePlan(request).build_response(items, count) });
             }
             // An earlier attempt committed the transaction, and the brokers did not repeat its reads.
             (EtcdOp::Range(request, query), Some(OpResult::Unavailable)) => {
                 let items = seen(query.clone()).await?;
                 let count = items.len() as u64;
                 response.response_range =
-                    Some(RangeResponse { header, ..request.build_response(items, count) });
+                    Some(RangeResponse { header, ..RangePlan(request).build_response(items, count) });
             }
             (EtcdOp::Put(put), Some(OpResult::Put { mut previous })) => {
                 if put.prev_kv && !is_only_op {
                     previous = seen(RangeQuery::new(KeyRange::One(put.key.clone()))).await?.pop();
                 }
-                response.response_put = Some(PutResponse { header, prev_kv: previous.map(KeyValue::from) });
+                response.response_put =
+                    Some(PutResponse { header, prev_kv: previous.map(to_etcd_key_value) });
             }
             (EtcdOp::Delete(keys, wants_previous), Some(OpResult::Deleted { count, mut previous })) => {
                 if *wants_previous && previous.len() as u64 != count {
                     previous = seen(RangeQuery::new(keys.clone())).await?;
                 }
                 let (deleted, prev_kvs) =
-                    (count.cast_signed(), previous.into_iter().map(KeyValue::from).collect());
+                    (count.cast_signed(), previous.into_iter().map(to_etcd_key_value).collect());
                 response.response_delete_range = Some(DeleteRangeResponse { header, deleted, prev_kvs });
             }
             _ => {

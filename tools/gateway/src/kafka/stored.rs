@@ -43,13 +43,13 @@ impl StoredValue for Compressed {
 
 impl Compressed {
     pub(super) fn new(value: &impl StoredValue) -> Self {
-        Self(lz4_flex::compress_prepend_size(&value.encode()).into())
+        Self(lz4_flex::block::compress_prepend_size(&value.encode()).into())
     }
 
     pub(super) fn decompress<T: StoredValue>(&self) -> Result<T, DecodeErrorKind> {
         // LZ4 cannot expand its input more than 255 times.
         let content = lz4_flex::block::uncompressed_size(&self.0)
-            .and_then(|(length, block)| lz4_flex::decompress(block, length.min(255 * block.len())));
+            .and_then(|(length, block)| lz4_flex::block::decompress(block, length.min(255 * block.len())));
         T::from_bytes(&content.map_err(|_| DecodeErrorKind::Malformed)?)
     }
 }

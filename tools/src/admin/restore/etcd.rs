@@ -35,22 +35,7 @@ const HEADER_BYTES: usize = 16;
 /// Size in bytes of a revision key that is not a tombstone.
 const REVISION_BYTES: usize = 17;
 
-#[derive(Message)]
-struct EtcdKeyValue {
-    #[prost(bytes = "bytes", tag = 1)]
-    key: Bytes,
-    #[prost(uint64, tag = 2)]
-    created: u64,
-    #[prost(uint64, tag = 3)]
-    modified: u64,
-    #[prost(uint64, tag = 4)]
-    version: u64,
-    #[prost(bytes = "bytes", tag = 5)]
-    value: Bytes,
-    #[prost(uint64, tag = 6)]
-    lease: u64,
-}
-
+/// A lease as etcd stores it. This message is not part of its API.
 #[derive(Message)]
 struct EtcdLease {
     #[prost(uint64, tag = 1)]
@@ -178,15 +163,21 @@ impl BoltDb {
         let mut keys = BTreeMap::new();
         for (at, stored) in self.bucket("key")? {
             newest = newest.max(revision(&at)?);
-            let EtcdKeyValue { key, created, modified, version, value, lease: id } =
-                EtcdKeyValue::decode(stored).ok()?;
+            let stored = sequor_etcd_messages::KeyValue::decode(stored).ok()?;
             if at.len() > REVISION_BYTES {
-                keys.remove(&key);
+                keys.remove(&stored.key);
                 continue;
             }
-            let (created, modified) = (Revision(created), Revision(modified));
-            let lease = (id != 0).then(|| session_id(id).unwrap_or_default());
-            keys.insert(key.clone(), KeyValue { key, value: Some(value), created, modified, version, lease });
+            let item = KeyValue {
+                key: stored.key.clone(),
+                value: Some(stored.value),
+                created: Revision(stored.create_revision.cast_unsigned()),
+                modified: Revision(stored.mod_revision.cast_unsigned()),
+                version: stored.version.cast_unsigned(),
+                lease: (stored.lease != 0)
+                    .then(|| session_id(stored.lease.cast_unsigned()).unwrap_or_default()),
+            };
+            keys.insert(stored.key, item);
         }
         let mut leases = BTreeMap::new();
         for (_, stored) in self.bucket("lease")? {

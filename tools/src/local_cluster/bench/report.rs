@@ -172,9 +172,6 @@ mod tests {
         let report = report(tables::example(&[1], false, &[1], &[1]));
         let (page, chart) = (report.page(), report.chart().svg());
         assert!(page.find("Warning: busy").unwrap() < page.find("<svg").unwrap(), "{page}");
-        assert!(
-            chart.lines().find(|line| line.starts_with("<text")).unwrap().contains("Warning: busy"),
-            "{chart}"
-        );
+        assert!(chart.split("<text").nth(1).unwrap().contains("Warning: busy"), "{chart}");
     }
 }

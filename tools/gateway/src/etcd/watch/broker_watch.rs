@@ -12,6 +12,7 @@ use super::{DELETE, PUT, RESPONSE_BYTES};
 use crate::etcd::{
     errors::{Result, StatusResultExt as _},
     messages::Event,
+    range::to_etcd_key_value,
 };
 
 /// The next events of a watch, in order.
@@ -30,26 +31,33 @@ impl EventBatch {
     }
 }
 
-impl Event {
-    pub(super) fn key(&self) -> &[u8] {
+/// Accessors for the key-value pair of an event.
+pub(super) trait EventExt {
+    fn key(&self) -> &[u8];
+
+    fn revision(&self) -> Revision;
+
+    /// Returns whether the key existed before the event, but the event has no previous value.
+    fn lacks_previous(&self) -> bool;
+}
+
+impl EventExt for Event {
+    fn key(&self) -> &[u8] {
         self.kv.as_ref().map_or(&[], |kv| &kv.key)
     }
 
-    pub(super) fn revision(&self) -> Revision {
+    fn revision(&self) -> Revision {
         Revision(self.kv.as_ref().map_or(0, |kv| kv.mod_revision.cast_unsigned()))
     }
 
-    /// Returns whether the key existed before the event, but the event has no previous value.
-    pub(super) fn lacks_previous(&self) -> bool {
+    fn lacks_previous(&self) -> bool {
         self.prev_kv.is_none() && self.kv.as_ref().is_some_and(|kv| kv.version != 1)
     }
 }
 
-impl From<KeyChange> for Event {
-    fn from(KeyChange { current, previous }: KeyChange) -> Self {
-        let kind = if current.version == 0 { DELETE } else { PUT };
-        Self { kind, kv: Some(current.into()), prev_kv: previous.map(Into::into) }
-    }
+fn to_event(KeyChange { current, previous }: KeyChange) -> Event {
+    let kind = if current.version == 0 { DELETE } else { PUT };
+    Event { kind, kv: Some(to_etcd_key_value(current)), prev_kv: previous.map(to_etcd_key_value) }
 }
 
 /// One subscription on the brokers. It survives leader changes.
@@ -73,7 +81,7 @@ impl BrokerWatch {
             match self.watcher.recv().await.or_status()? {
                 WatchEvent::Changed(mut changed) => {
                     fill_previous_value(&self.kv, &mut changed).await?;
-                    let (revision, event) = (changed.current.modified, Event::from(changed));
+                    let (revision, event) = (changed.current.modified, to_event(changed));
                     let is_next = self.pending.events.last().is_some_and(|last| last.revision() < revision);
                     let is_full = bytes >= RESPONSE_BYTES && is_next;
                     bytes += event.encoded_len();

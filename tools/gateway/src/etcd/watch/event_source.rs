@@ -11,7 +11,7 @@ use sequor_client::{
 use tokio::sync::watch;
 
 use super::{
-    broker_watch::{BrokerWatch, EventBatch},
+    broker_watch::{BrokerWatch, EventBatch, EventExt as _},
     feed_registry::Delivery,
     shared_watches::FeedSubscription,
 };

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::{
-    broker_watch::EventBatch,
+    broker_watch::{EventBatch, EventExt as _},
     prefix_index::{PrefixIndex, common_prefix_len, enclosing_prefix},
 };
 use crate::etcd::{errors::Result, messages::Event};

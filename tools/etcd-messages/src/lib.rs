@@ -3,19 +3,23 @@
 //! Source: `rpc.proto`, `kv.proto`, `v3lock.proto` and `v3election.proto` of etcd 3.7.4. Fields that the gateway
 //! neither reads nor writes are omitted. A `oneof` is declared as optional fields, which have the same wire encoding.
 
+mod json;
+
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::json::{EnumNames, JsonCodec, matches_field, write_field};
+pub use self::json::{EnumNames, JsonCodec};
+use self::json::{matches_field, write_field};
 
 /// Defines a struct with a protobuf and a JSON encoding. Each recursion step expands one field into its tag, name, JSON
 /// name, type, prost attributes and enum value names.
 macro_rules! message {
     ($name:ident [$(($tag:tt $field:ident [$($json:literal)?] $type:ty, [$($prost:tt)*] [$($value:ident)*]))*]) => {
+        #[allow(missing_docs, reason = "etcd documents its messages")]
         #[derive(Clone, PartialEq, prost::Message)]
-        pub(super) struct $name {$(
+        pub struct $name {$(
             #[prost($($prost)*, tag = $tag)]
-            pub(super) $field: $type,
+            pub $field: $type,
         )*}
 
         impl JsonCodec for $name {

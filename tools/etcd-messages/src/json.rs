@@ -18,13 +18,14 @@ use bytes::Bytes;
 use serde_json::Value;
 
 /// The names of an enum's values, indexed by number. Empty for fields of other types.
-pub(super) type EnumNames = &'static [&'static str];
+pub type EnumNames = &'static [&'static str];
 
 /// A message or field that has a JSON encoding.
-pub(super) trait JsonCodec: Default + PartialEq {
+pub trait JsonCodec: Default + PartialEq {
     /// Decodes a JSON value. Returns `None` if the value has the wrong type.
     fn read(value: Value, names: EnumNames) -> Option<Self>;
 
+    /// Appends the JSON encoding to `out`.
     fn write(&self, names: EnumNames, out: &mut Vec<u8>);
 }
 
