@@ -10,9 +10,7 @@ use sequor_client::{
         QuotaKind, Rejection, Sequence, batch::BatchBuilder, limits::BATCH_BYTES_MAX,
     },
 };
-use sequor_jobs::{
-    HostIdentity, JobRunHandle, JobsExt, RebootLockError, RetryPolicy, RunOnceError, StepEvent,
-};
+use sequor_jobs::{HostIdentity, JobsExt, RebootLockError, TaskError};
 use sequor_sim::simulate;
 
 use crate::record_helpers::{append, open};
@@ -167,50 +165,11 @@ fn reboot_lock_needs_a_fleet_and_a_slot() {
 }
 
 #[test]
-fn empty_job_name_or_run_id_is_rejected() {
-    with_client(async |client| {
-        for (job, run) in [("job", ""), ("", "1"), ("job", "1\r")] {
-            assert_fails!(JobRunHandle::new(&client, job, run).run("w", TTL).await, LockError::InvalidJobRun);
-        }
-    });
-}
-
-#[test]
-fn step_that_is_done_starts_again_only_after_a_reset() {
-    with_client(async |client| {
-        let mut runner = JobRunHandle::new(&client, "job", "1").run("w", TTL).await.unwrap();
-        runner.start_step("bill").await.unwrap();
-        runner.finish_step("bill", "").await.unwrap();
-        assert_fails!(runner.start_step("bill").await, LockError::StepDone(_));
-        runner.record(StepEvent::Reset { step: "bill".into(), source: "operator".into() }).await.unwrap();
-        runner.start_step("bill").await.unwrap();
-    });
-}
-
-#[test]
-fn step_with_an_unknown_outcome_starts_again_only_as_its_plan_permits() {
-    with_client(async |client| {
-        let mut runner = JobRunHandle::new(&client, "job", "1").run("w", TTL).await.unwrap();
-        runner.start_step("bill").await.unwrap();
-        assert_fails!(runner.start_step("bill").await, LockError::StepUnknown(_));
-        let policy = RetryPolicy { has_check: true, retries_any: false, grace: Duration::from_secs(3600) };
-        runner.retry_plan("bill", policy).await.unwrap();
-        assert_fails!(runner.start_step("bill").await, LockError::StepUnknown(_));
-        runner.retry_plan("bill", RetryPolicy { grace: Duration::ZERO, ..policy }).await.unwrap();
-        runner.start_step("bill").await.unwrap();
-        assert_fails!(runner.start_step("bill").await, LockError::StepUnknown(_));
-    });
-}
-
-#[test]
 fn once_inside_its_own_work_is_rejected() {
     with_client(async |client| {
         let (outer, inner, innermost) = (client.once("outer"), client.once("inner"), client.once("outer"));
         let inner_work = |_| async {
-            assert_fails!(
-                innermost.run(|_| async { Ok::<_, Infallible>("") }).await,
-                RunOnceError::Nested(_)
-            );
+            assert_fails!(innermost.run(|_| async { Ok::<_, Infallible>("") }).await, TaskError::Nested(_));
             Ok::<_, Infallible>("done")
         };
         let outer_work = |_| async { inner.run(inner_work).await.map(|done| done.result.unwrap()) };

@@ -109,9 +109,6 @@ impl LockError {
             | Self::InvalidSlots
             | Self::FencedSemaphore
             | Self::EmptyFencePrefix
-            | Self::InvalidJobRun
-            | Self::StepDone(_)
-            | Self::StepUnknown(_)
             | Self::Watch(_) => WriteOutcome::NotDone,
             Self::Call(error) => error.outcome(),
             Self::Kv(error) => error.outcome(),

@@ -37,7 +37,7 @@ const COMMANDS: [(&str, &[&str]); 21] = [
         &["consumer", "run", "pay", "--partitions", "3", "--until-end", ACK[0], ACK[1], ACK[2], ACK[3]],
     ),
     ("job close", &["run", "close.toml", "--id", "1"]),
-    ("job once/bills/*", &["once", "bills/7", "--", "true"]),
+    ("once bills/*", &["once", "bills/7", "--", "true"]),
     ("reboot-lock fleet", &["reboot-lock", "take", "--fleet", "fleet"]),
     ("cron nightly", &["cron", "add", "nightly", "0 3 * * *", "--", "true"]),
     ("read state", &["producer", "list"]),

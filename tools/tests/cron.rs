@@ -12,11 +12,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use sequor_client::{Client, Config};
 use sequor_jobs::{
     MissedRunPolicy, OverlappingRunPolicy, Schedule, ScheduleClient, ScheduleHistoryEntry,
-    ScheduledRunOutcome,
+    ScheduledRunOutcome, SkipReason,
 };
 
 use crate::{
-    cluster::{Cluster, env_or, wait_for},
+    cluster::{Cluster, env_or, sequor, wait_for},
     monitoring::get,
 };
 
@@ -38,8 +38,9 @@ fn each_scheduled_run_executes_at_most_once_despite_killed_workers() {
         "echo begun $SEQUOR_FIRE_TIME >> {0}; sleep 0.1; echo ended $SEQUOR_FIRE_TIME >> {0}",
         ran.display()
     );
-    let (catch_up, overlap) = (MissedRunPolicy::All, OverlappingRunPolicy::Wait);
-    let schedule = Schedule { catch_up, overlap, ..Schedule::new("* * * * *", ["sh", "-c", &script]) };
+    let mut schedule = Schedule::new("* * * * *", ["sh", "-c", &script]);
+    schedule.catch_up = MissedRunPolicy::All;
+    schedule.overlap = OverlappingRunPolicy::Wait;
     // Backdate the schedule, so that `count` runs are due at once.
     let created_ms = now_ms() - i64::try_from(count).unwrap() * MINUTE_MS;
     runtime.block_on(schedules.add("minutely", schedule, created_ms)).unwrap();
@@ -63,7 +64,8 @@ fn each_scheduled_run_executes_at_most_once_despite_killed_workers() {
             }
             killed += 1;
         }
-        (done >= count && runtime.block_on(schedules.pending_runs()).unwrap().is_empty()).then_some(())
+        (done >= count && runtime.block_on(schedules.pending_runs(None)).unwrap().items.is_empty())
+            .then_some(())
     });
     for mut worker in workers {
         worker.kill().unwrap();
@@ -78,10 +80,8 @@ fn each_scheduled_run_executes_at_most_once_despite_killed_workers() {
     let runs = history();
     assert!(runs.windows(2).all(|two| two[1].fire_time_ms - two[0].fire_time_ms == MINUTE_MS), "{runs:?}");
     let ended = lines.keys().filter(|line| line.starts_with("ended")).count();
-    let ran =
-        runs.iter().filter(|run| matches!(run.outcome, ScheduledRunOutcome::Ran { code: 0, .. })).count();
-    let interrupted =
-        runs.iter().filter(|runs| matches!(runs.outcome, ScheduledRunOutcome::Interrupted { .. })).count();
+    let ran = runs.iter().filter(|run| run.outcome.is_done()).count();
+    let interrupted = runs.iter().filter(|run| run.outcome.is_failure()).count();
     assert_eq!(ran + interrupted, runs.len(), "{runs:?}");
     assert!(ran <= ended && ended <= runs.len(), "{ran} ran, {ended} ended");
 }
@@ -135,7 +135,7 @@ fn run_that_no_worker_may_execute_expires_with_the_reason() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let config = Config::load(cluster.path("made/context.toml")).unwrap();
     let schedules = ScheduleClient::new(&runtime.block_on(Client::connect(&config)).unwrap());
-    let (_, schedule) = runtime.block_on(schedules.list()).unwrap().remove(0);
+    let (_, schedule) = runtime.block_on(schedules.list()).unwrap().items.remove(0);
     cluster.ok(&["cron", "remove", "report"]);
     runtime.block_on(schedules.add("report", schedule, now_ms() - MINUTE_MS)).unwrap();
 
@@ -151,25 +151,34 @@ fn run_that_no_worker_may_execute_expires_with_the_reason() {
     assert!(history.contains("expired: the command is not allowed on "), "{history}");
     let outcomes = runtime.block_on(schedules.history("report", 10)).unwrap();
     // An earlier run may have been due a minute before.
-    let expired = |runs: &ScheduleHistoryEntry| matches!(&runs.outcome, ScheduledRunOutcome::Expired { rejected_by } if rejected_by.len() == 1);
+    let expired = |run: &ScheduleHistoryEntry| match &run.outcome {
+        ScheduledRunOutcome::Skipped(SkipReason::Expired { rejected_by }) => rejected_by.len() == 1,
+        _ => false,
+    };
     assert!(outcomes.iter().any(expired), "{outcomes:?}");
     worker.kill().unwrap();
     worker.wait().unwrap();
 }
 
 /// Adds a schedule with one run that is due now, and the next at the top of the hour. All other fields come from
-/// `settings`.
-pub(crate) fn add_due_schedule(cluster: &Cluster, name: &str, command: &[&str], settings: Schedule) {
+/// `schedule`.
+pub(crate) fn add_due_schedule(cluster: &Cluster, name: &str, command: &[&str], mut schedule: Schedule) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let config = Config::load(cluster.path("made/context.toml")).unwrap();
     let schedules = ScheduleClient::new(&runtime.block_on(Client::connect(&config)).unwrap());
-    let command = command.iter().map(ToString::to_string).collect();
-    let schedule = Schedule { calendar: "0 * * * *".into(), command, ..settings };
+    schedule.command = command.iter().map(ToString::to_string).collect();
+    schedule.calendar = "0 * * * *".into();
     runtime.block_on(schedules.add(name, schedule, now_ms() - 60 * MINUTE_MS)).unwrap();
 }
 
 pub(crate) fn default_schedule() -> Schedule {
     Schedule::new("", [""; 0])
+}
+
+pub(crate) fn schedule_with(change: impl FnOnce(&mut Schedule)) -> Schedule {
+    let mut schedule = default_schedule();
+    change(&mut schedule);
+    schedule
 }
 
 /// Returns the metrics of the worker whose stderr is in `log`.
@@ -198,21 +207,28 @@ fn failing_command_shows_in_list_history_check_log_and_metrics() {
     let mut worker = cluster.command(&["cron", "run", "--allow-any", "--http", "127.0.0.1:0"]);
     let mut worker = worker.stdout(Stdio::null()).stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
     let list = wait_for("both to have failed", || {
-        Some(text(&["cron", "list"])).filter(|list| list.matches("ran, exit code").count() == 2)
+        Some(text(&["cron", "list"])).filter(|list| list.matches("it exited with").count() == 2)
     });
-    assert!(list.contains("exit code 3") && list.contains("exit code 127"), "{list}");
+    assert!(
+        list.contains("unknown: it exited with code 3") && list.contains("failed: it exited with code 127"),
+        "{list}"
+    );
     let history = text(&["cron", "history", "report"]) + &text(&["cron", "history", "typo"]);
-    assert!(history.contains("  no disk\n") && history.contains("cannot start /bin/reprot"), "{history}");
+    assert!(history.contains(": no disk\n") && history.contains("cannot start /bin/reprot"), "{history}");
     let warned = text(&["check"]);
     assert!(
         warned.contains("WARNING the schedule report has failed 1 time since its last success"),
         "{warned}"
     );
-    assert!(warned.contains("exit code 3: no disk") && warned.contains("the schedule typo"), "{warned}");
+    assert!(
+        warned.contains("code 3, last output: no disk") && warned.contains("the schedule typo"),
+        "{warned}"
+    );
 
     let stderr = fs::read_to_string(&log).unwrap();
     assert!(
-        stderr.contains("sequor cron: report, scheduled for ") && stderr.contains("exit code 3: no disk"),
+        stderr.contains("sequor cron: the outcome of report at ")
+            && stderr.contains("code 3, last output: no disk"),
         "{stderr}"
     );
     assert!(
@@ -238,15 +254,15 @@ fn command_ends_on_timeout_on_cancel_and_with_its_worker() {
     let history = |name: &str, words: &str| {
         wait_for(words, || Some(text(&["cron", "history", name])).filter(|history| history.contains(words)));
     };
-    let run = ["cron", "run", "--allow-any", "--grace", "0s"];
+    let run = ["cron", "run", "--allow-any", "--drain-timeout", "0s"];
     let mut worker = cluster.command(&run).stderr(Stdio::null()).spawn().unwrap();
     add_due_schedule(
         &cluster,
         "slow",
         &["sleep", "600"],
-        Schedule { timeout: Some(Duration::from_millis(100)), ..default_schedule() },
+        schedule_with(|schedule| schedule.timeout = Some(Duration::from_millis(100))),
     );
-    history("slow", "stopped: timed out after 100 ms");
+    history("slow", "it timed out after 100 ms");
     assert_eq!(cluster.run(&["cron", "cancel", "slow"]).status.code(), Some(3), "nothing runs");
 
     add_due_schedule(&cluster, "sync", &["sleep", "600"], default_schedule());
@@ -256,16 +272,18 @@ fn command_ends_on_timeout_on_cancel_and_with_its_worker() {
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("sequor cron cancel sync"), "{rejected:?}");
     let cancelled = text(&["cron", "cancel", "sync"]);
     assert!(cancelled.contains(", was stopped on "), "{cancelled}");
-    history("sync", "stopped: cancelled by a user");
+    history("sync", "a user cancelled it");
     cluster.ok(&["cron", "remove", "sync"]);
 
-    add_due_schedule(&cluster, "last", &["sleep", "600"], default_schedule());
-    history("last", "running on ");
+    let started = cluster.path("started");
+    let script = format!("touch {}; sleep 600", started.display());
+    add_due_schedule(&cluster, "last", &["sh", "-c", &script], default_schedule());
+    wait_for("the command to start", || started.exists().then_some(()));
     let pid = Pid::from_raw(i32::try_from(worker.id()).unwrap()).unwrap();
     kill_process(pid, Signal::TERM).unwrap();
     assert!(worker.wait().unwrap().success());
     let mut worker = cluster.command(&run).stderr(Stdio::null()).spawn().unwrap();
-    history("last", "interrupted");
+    history("last", "  unknown  ");
     worker.kill().unwrap();
     worker.wait().unwrap();
 }
@@ -288,4 +306,109 @@ fn missing_worker_or_flags_produce_helpful_messages() {
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("--replace"), "{rejected:?}");
     let changed = cluster.ok(&["cron", "add", "report", "0 1 1 1 *", "--replace", "--", "true"]);
     assert!(String::from_utf8_lossy(&changed).contains("-01-01T01:00:00Z"), "{changed:?}");
+}
+
+#[test]
+fn failed_run_is_checked_retried_and_resolved_like_any_task() {
+    let cluster = Cluster::start();
+    cluster.leader();
+    let text = |args: &[&str]| String::from_utf8(cluster.ok(args)).unwrap();
+    let history = |name: &str, words: &str| {
+        wait_for(words, || {
+            text(&["cron", "history", name]).lines().find(|line| line.contains(words)).map(str::to_owned)
+        })
+    };
+    let checked = schedule_with(|schedule| {
+        schedule.retry.check = ["test", "-e", "paid"].map(str::to_owned).into();
+        schedule.retry.grace = Duration::ZERO;
+        schedule.retry.retries = 5;
+    });
+    add_due_schedule(
+        &cluster,
+        "pay",
+        &["sh", "-c", "[ -e tried ] && touch paid; touch tried; exit 28"],
+        checked,
+    );
+    add_due_schedule(&cluster, "mail", &["test", "-e", "repaired"], default_schedule());
+    let mut worker =
+        cluster.command(&["cron", "run", "--allow-any"]).current_dir(cluster.path("")).spawn().unwrap();
+    history("pay", "done after 2 attempts");
+
+    let unknown = history("mail", "  unknown  ");
+    fs::write(cluster.path("repaired"), "").unwrap();
+    cluster.ok(&["cron", "resolve", "mail", unknown.split_whitespace().next().unwrap(), "again"]);
+    history("mail", "done after 2 attempts");
+    worker.kill().unwrap();
+    worker.wait().unwrap();
+}
+
+#[test]
+fn undecodable_schedule_is_reported_while_the_others_run() {
+    const KEY: &str = r"\x00cron\x00definition\x00bill\x00";
+
+    let cluster = Cluster::start();
+    cluster.leader();
+    for name in ["bill", "report"] {
+        add_due_schedule(&cluster, name, &["true"], default_schedule());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let config = Config::load(cluster.path("made/context.toml")).unwrap();
+    let client = runtime.block_on(Client::connect(&config)).unwrap();
+    runtime.block_on(client.kv().put("\0cron\0definition\0bill\0", "\x09")).unwrap();
+
+    let log = cluster.path("worker");
+    let mut worker = cluster
+        .command(&["cron", "run", "--allow-any"])
+        .stderr(fs::File::create(&log).unwrap())
+        .spawn()
+        .unwrap();
+    wait_for("the other schedule to run", || {
+        String::from_utf8_lossy(&cluster.run(&["cron", "list"]).stdout).contains("  done  ").then_some(())
+    });
+    wait_for("the worker's report", || fs::read_to_string(&log).unwrap().contains(KEY).then_some(()));
+    worker.kill().unwrap();
+    worker.wait().unwrap();
+
+    for command in [&["cron", "list"][..], &["cron", "history", "bill"]] {
+        let output = cluster.run(command);
+        assert_eq!(output.status.code(), Some(3), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(KEY), "{output:?}");
+    }
+}
+
+#[test]
+fn rule_of_one_schedule_is_enough_to_manage_it() {
+    let cluster = Cluster::start();
+    assert!(
+        sequor()
+            .args(["certs", "add-client"])
+            .arg(cluster.path("made"))
+            .arg("one")
+            .status()
+            .unwrap()
+            .success()
+    );
+    cluster.ok(&["access", "grant", "one", "cron nightly"]);
+    add_due_schedule(&cluster, "nightly", &["true"], default_schedule());
+
+    for (command, code) in [
+        ("add nightly @daily --replace --check true -- true", 0),
+        ("history nightly", 0),
+        ("cancel nightly", 3),
+        ("resolve nightly 2020-01-01T00:00:00Z done", 3),
+        ("pause nightly", 0),
+        ("resume nightly", 0),
+        ("delete-history nightly", 0),
+        ("remove nightly", 0),
+        ("add nightly2 @daily -- true", 6),
+    ] {
+        let output = sequor()
+            .arg("--context")
+            .arg(cluster.path("made/one.toml"))
+            .arg("cron")
+            .args(command.split(' '))
+            .output()
+            .unwrap();
+        assert_eq!(output.status.code(), Some(code), "{command}: {output:?}");
+    }
 }

@@ -267,10 +267,10 @@ fn step_that_fails_after_its_commit_is_not_run_again() {
     let more = "grace = '0s'\ncheck = ['sh', '-c', 'echo 7; test -e paid']\nretries = 1\nbackoff = '10ms'";
     job.write(&[("pay", pay, more), ("bill", "cat $SEQUOR_RESULT_PAY > billed", "needs = ['pay']")]);
     let (code, message) = job.run(&[]);
-    assert!(code == Some(3) && message.contains("exit code 2, last output: broken"), "{message}");
+    assert!(code == Some(3) && message.contains("code 2, last output: broken"), "{message}");
     assert_eq!(job.read("tried"), "tried\ntried\n", "the check reports that the step was not done");
     let list = String::from_utf8(cluster.ok(&["run", "history", "j"])).unwrap();
-    assert!(list.contains("pay failed: exit code 2"), "{list}");
+    assert!(list.contains("pay failed: it exited with code 2"), "{list}");
     fs::write(cluster.path("well"), "").unwrap();
     assert_eq!(job.run(&[]).0, Some(0));
     assert_eq!((&*job.read("paid"), &*job.read("billed")), ("paid\n", "7\n"));
@@ -284,7 +284,7 @@ fn failed_step_runs_again_only_if_that_is_known_to_be_safe() {
     job.write(&[("pay it", PAY, "retries = 3\nretry_on = [75]")]);
     for _ in 0..2 {
         let (code, message) = job.run(&["--id", "a b"]);
-        assert!(code == Some(3) && message.contains("the step pay it is unknown: exit code 28"), "{message}");
+        assert!(code == Some(3) && message.contains("is unknown: it exited with code 28"), "{message}");
     }
     // The effect arrives after the first check.
     job.write(&[("pay it", PAY, "check = ['test', '-e', 'booked']\ngrace = '1h'")]);
@@ -331,7 +331,7 @@ fn resolve_applies_only_to_the_state_of_the_step_before_the_wait() {
         let config = sequor_client::Config::load(cluster.path("made/context.toml")).unwrap();
         let client = runtime.block_on(sequor_client::Client::connect(&config)).unwrap();
         wait_for("the second runner to wait", || {
-            (runtime.block_on(client.lock_entries("run/j/1")).unwrap().len() == 2).then_some(())
+            (runtime.block_on(client.lock_entries("@job/j/1")).unwrap().len() == 2).then_some(())
         });
         fs::remove_file(&hold).unwrap();
         assert_eq!(first.join().unwrap().0, Some(0));

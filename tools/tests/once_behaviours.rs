@@ -14,8 +14,8 @@ use std::{
 
 use sequor_client::{Client, Config};
 use sequor_jobs::{
-    CHUNKED_VALUE_BYTES_MAX, JobsExt, RunOnceBuilder, RunOnceError, TaskResolution, TaskState,
-    TaskUpdateError, list_tasks,
+    CHUNKED_VALUE_BYTES_MAX, JobsExt, RunOnceBuilder, TaskError, TaskResolution, TaskState, TaskUpdateError,
+    list_tasks,
 };
 use serde::Deserialize;
 use tokio::runtime::Runtime;
@@ -161,10 +161,10 @@ impl FrontEnd for Library<'_> {
         }));
         let (outcome, result) = match self.runtime.block_on(call) {
             Ok(Ok(done)) => (Some("done"), done.result),
-            Ok(Err(RunOnceError::Failed(_))) => (Some("failed"), None),
-            Ok(Err(RunOnceError::Unknown { .. })) => (Some("unknown"), None),
-            Ok(Err(RunOnceError::Conflict { .. })) => (Some("conflict"), None),
-            Ok(Err(RunOnceError::ResultUnavailable(_))) => (Some("result-unavailable"), None),
+            Ok(Err(TaskError::Failed(_))) => (Some("failed"), None),
+            Ok(Err(TaskError::Unknown { .. })) => (Some("unknown"), None),
+            Ok(Err(TaskError::Conflict { .. })) => (Some("conflict"), None),
+            Ok(Err(TaskError::ResultUnavailable(_))) => (Some("result-unavailable"), None),
             Ok(Err(error)) => panic!("{error:?}"),
             Err(_panicked) => (None, None),
         };

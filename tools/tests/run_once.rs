@@ -167,7 +167,7 @@ fn acl_or_quota_rejection_of_the_outcome_does_not_block_the_caller() {
     assert!(
         add.args(["certs", "add-client"]).arg(cluster.path("made")).arg("one").status().unwrap().success()
     );
-    cluster.ok(&["access", "grant", "one", "job once/a/*, limit keys:500kB"]);
+    cluster.ok(&["access", "grant", "one", "once a/*, limit keys:500kB"]);
     let as_one = |name| [name, "--context", "made/one.toml"];
 
     const LONG: &str = "echo >> runs; yes | head -c 900000";
@@ -180,10 +180,26 @@ fn acl_or_quota_rejection_of_the_outcome_does_not_block_the_caller() {
         second.2
     );
 
-    let revoke = format!(
-        "{} --context made/context.toml access revoke one 'job once/a/*'",
-        env!("CARGO_BIN_EXE_sequor")
-    );
+    let revoke =
+        format!("{} --context made/context.toml access revoke one 'once a/*'", env!("CARGO_BIN_EXE_sequor"));
     let (code, _, stderr) = once(&cluster, &as_one("a/2"), &revoke);
     assert!(code == 6 && stderr.contains("a/2 is done, but"), "{stderr}");
+}
+
+#[test]
+fn retries_repeat_only_the_failures_that_are_declared_safe() {
+    let cluster = Cluster::start();
+    let script = "echo >> attempts; exit $(wc -l < attempts)";
+    let exit_code = |flags: &[&str]| {
+        let mut once = cluster.command(&["once", "mail", "--retries", "9", "--backoff", "1ms"]);
+        once.args(flags)
+            .args(["--", "sh", "-c", script])
+            .current_dir(cluster.path(""))
+            .output()
+            .unwrap()
+            .status
+            .code()
+    };
+    assert_eq!(exit_code(&[]), Some(2), "nothing could permit a retry");
+    assert_eq!(exit_code(&["--retry-on", "1,2,3,4"]), Some(5));
 }

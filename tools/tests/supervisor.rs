@@ -12,11 +12,11 @@ use rustix::{
     process::{Signal, kill_process},
     pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt},
 };
-use sequor_jobs::{InterruptedRunPolicy, MissedRunPolicy, Schedule};
+use sequor_jobs::{MissedRunPolicy, RetryOn};
 
 use crate::{
     cluster::{Cluster, is_ignored, send, sequor, wait_for},
-    cron::{add_due_schedule, default_schedule},
+    cron::{add_due_schedule, default_schedule, schedule_with},
     locks::{processes, watchdog},
     stalled_stdout::{full_pipe, production_lines},
 };
@@ -139,10 +139,10 @@ fn every_supervised_command_has_the_same_options() {
         &cluster,
         "due",
         &["sh", "-c", &daemon],
-        Schedule { leave_running: true, ..default_schedule() },
+        schedule_with(|schedule| schedule.leave_running = true),
     );
     let worker = cluster.command(&["cron", "run", "--allow-any"]).spawn().unwrap();
-    wait_for("the run to end", || text(&cluster, &["cron", "history", "due"]).contains("ran").then_some(()));
+    wait_for("the run to end", || text(&cluster, &["cron", "history", "due"]).contains("done").then_some(()));
     kill_and_wait(worker);
     let daemons =
         wait_for("all daemons", || Some(processes(&[&long])).filter(|all| all.len() > holders.len()));
@@ -185,10 +185,10 @@ fn worker_that_loses_its_acl_rule_exits_and_another_takes_over() {
             .unwrap()
             .success()
     );
-    cluster.ok(&["access", "grant", "one", "cron, read state"]);
+    cluster.ok(&["access", "grant", "one", "cron *, read state"]);
     let (started, output_text) = (cluster.path("begun"), cluster.path("said"));
     let first = |then: &str| format!("[ -e {0}$0 ] || {{ touch {0}$0; {then}; }}", started.display());
-    let again = Schedule { interrupted: InterruptedRunPolicy::Again, ..default_schedule() };
+    let again = schedule_with(|schedule| schedule.retry.retry_on = Some(RetryOn::Any));
     let until_signalled = format!("while [ ! -e {}-to-end ]; do sleep 0.05; done", started.display());
     add_due_schedule(&cluster, "ends", &["sh", "-c", &first(&until_signalled), "-ends"], again.clone());
     add_due_schedule(&cluster, "hangs", &["sh", "-c", &first("sleep 600"), "-hangs"], again);
@@ -202,16 +202,17 @@ fn worker_that_loses_its_acl_rule_exits_and_another_takes_over() {
     let mut one = one.spawn().unwrap();
     let have_started = || ["begun-ends", "begun-hangs"].iter().all(|name| cluster.path(name).exists());
     wait_for("both commands", || have_started().then_some(()));
-    cluster.ok(&["access", "revoke", "one", "cron"]);
+    cluster.ok(&["access", "revoke", "one", "cron *"]);
     fs::write(cluster.path("begun-to-end"), "").unwrap();
     assert_eq!(wait_for("the worker to exit", || one.try_wait().unwrap()).code(), Some(6));
     let output_text = fs::read_to_string(output_text).unwrap();
     assert!(
-        output_text.contains("ends: cannot record the outcome") && output_text.contains("hangs: stopped"),
+        output_text.contains("ends: cannot record the outcome")
+            && output_text.contains("its worker was stopped"),
         "{output_text}"
     );
     let two = cluster.command(&run).spawn().unwrap();
-    let have_run = || text(&cluster, &["cron", "list"]).matches("ran, after 1 interruption").count() == 2;
+    let have_run = || text(&cluster, &["cron", "list"]).matches("done after 2 attempts").count() == 2;
     wait_for("the next worker to run both", || have_run().then_some(()));
     kill_and_wait(two);
 }
@@ -230,7 +231,7 @@ fn saturated_worker_is_reported_and_a_frozen_one_is_not_assumed_dead() {
         &cluster,
         "backup",
         &["true"],
-        Schedule { catch_up: MissedRunPolicy::All, ..default_schedule() },
+        schedule_with(|schedule| schedule.catch_up = MissedRunPolicy::All),
     );
     wait_for_text(&["cron", "list"], "blocked: --max-commands is reached on ");
     wait_for_text(&["check"], "`sequor cron cancel` stops a command that hangs");
@@ -240,7 +241,7 @@ fn saturated_worker_is_reported_and_a_frozen_one_is_not_assumed_dead() {
             .contains("runs are waiting, but this worker is already running 1 command")
     );
     cluster.ok(&["cron", "cancel", "hangs"]);
-    wait_for_text(&["cron", "history", "backup"], "  ran  ");
+    wait_for_text(&["cron", "history", "backup"], "  done  ");
 
     add_due_schedule(&cluster, "frozen", &["sleep", "600"], default_schedule());
     wait_for_text(&["cron", "history", "frozen"], "running on ");
@@ -257,7 +258,7 @@ fn command_finishes_even_if_the_workers_stdout_is_blocked() {
     add_due_schedule(&cluster, "talks", &["seq", "1000000"], default_schedule());
     let worker = cluster.command(&["cron", "run", "--allow-any"]).stdout(stdout).spawn().unwrap();
     wait_for("its outcome", || {
-        text(&cluster, &["cron", "history", "talks"]).contains("  ran  ").then_some(())
+        text(&cluster, &["cron", "history", "talks"]).contains("  done  ").then_some(())
     });
     kill_and_wait(worker);
 }

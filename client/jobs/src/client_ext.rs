@@ -7,7 +7,7 @@ use crate::{RebootLock, RunOnceBuilder};
 /// Adds tasks and reboot locks to [`Client`].
 pub trait JobsExt {
     /// Returns a builder for a named task that runs only once, however many times and from however many processes it is
-    /// called. The name has 1 to 244 bytes and no control characters.
+    /// called. The name has 1 to 249 bytes and no control characters.
     ///
     /// ```no_run
     /// use sequor_jobs::JobsExt;

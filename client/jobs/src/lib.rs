@@ -15,12 +15,14 @@ mod client_ext;
 mod cron;
 mod job;
 pub mod job_event_log;
+mod once;
 mod reboot_lock;
+mod stored_types;
 mod task;
 
 #[cfg(feature = "cron")]
 pub use self::cron::*;
 pub use self::{
     chunked_value::CHUNKED_VALUE_BYTES_MAX, client_ext::JobsExt, job::*, job_event_log::JobLedgerEntry,
-    reboot_lock::*, task::*,
+    once::*, reboot_lock::*, stored_types::STORED_TYPES, task::*,
 };

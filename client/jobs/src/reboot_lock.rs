@@ -4,26 +4,28 @@
 //! host reports that it is healthy again, or until an operator removes the host.
 //!
 //! ```text
-//!   \0down\0FLEET\0HOST -> RebootSlot
+//!   \0reboot-lock\0slot\0FLEET\0HOST -> RebootSlot
 //! ```
 //!
 //! Hosts wait for a slot in the queue of an ordinary lock. Only the holder of that lock takes a slot, so two hosts
 //! cannot both take the last one.
 
-use std::time::Duration;
+use std::{slice, time::Duration};
 
 use bytes::Bytes;
 use sequor_client::{
-    CallError, Client, KvError, Lock, LockError, TailError, WatchEvent, WriteOutcome,
+    CallError, Client, KeyValue, KvError, Lock, LockError, TailError, Transaction, WatchEvent, WriteOutcome,
     protocol::{
         Compare, CompareOp, KeyRange, Op, OpResult, RangeQuery, WatchRequest, limits::LOCK_SLOTS_MAX,
     },
-    reserved_keys::{is_valid_name, reserved_prefix},
+    stored::{KeyKind, Namespace, StoredValue, is_valid_name},
 };
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::time::timeout;
 
+const NAMESPACE: Namespace = Namespace::new("reboot-lock");
+pub(crate) const SLOT: KeyKind = NAMESPACE.kind("slot");
 /// How long a host tries to release the queue's lock.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -47,8 +49,13 @@ pub struct RebootSlot {
     pub slots: u32,
 }
 
+impl StoredValue for RebootSlot {
+    const FORMAT: u8 = 1;
+}
+
 /// An error from acquiring or releasing a slot of a reboot lock.
 #[derive(Clone, Debug, Error)]
+#[non_exhaustive]
 pub enum RebootLockError {
     /// All slots are taken.
     #[error("no reboot slot is free: the slots are held by {}, which may still be rebooting", names(.down))]
@@ -191,15 +198,13 @@ impl RebootLock {
     ) -> Result<(), RebootLockError> {
         loop {
             let read = lock.kv().all(RangeQuery::new(self.keys())).await?;
-            let down: Vec<_> =
-                read.page.items.iter().filter_map(|item| parse(item.value.as_ref()?)).collect();
+            let down = decode_slots(&read.page.items)?;
             if has_slot(&down, host)? {
                 return Ok(());
             }
             if has_free_slot(&down, slots)? {
                 let down = RebootSlot { host: host.clone(), since_ms: self.client.time_ms().await?, slots };
-                let value = postcard::to_stdvec(&down).expect("a slot serializes with postcard");
-                let put = lock.transaction().then(Op::put(self.key(&host.name), value));
+                let put = lock.transaction().then(Op::put(self.key(&host.name), down.encode()));
                 let done = lock.kv().transact(put).await?;
                 return done.failed_compare.map_or(Ok(()), |_| Err(LockError::Lost.into()));
             }
@@ -232,12 +237,12 @@ impl RebootLock {
     pub async fn release(&self, host: &HostIdentity) -> Result<bool, RebootLockError> {
         let (kv, key) = (self.client.kv(), self.key(&host.name));
         let Some(item) = kv.get(key.clone()).await? else { return Ok(false) };
-        if !has_slot(item.value.as_ref().and_then(parse).as_slice(), host)? {
+        if !has_slot(&decode_slots(slice::from_ref(&item))?, host)? {
             return Ok(false);
         }
         // Delete only the slot that was checked. A host with the same name may have taken a new one since.
         let unchanged = Compare::Modified(KeyRange::One(key.clone()), CompareOp::Equal, item.modified);
-        let delete = sequor_client::Transaction::new().when(unchanged).then(Op::delete(KeyRange::One(key)));
+        let delete = Transaction::new().when(unchanged).then(Op::delete(KeyRange::One(key)));
         Ok(kv.transact(delete).await?.failed_compare.is_none())
     }
 
@@ -250,7 +255,7 @@ impl RebootLock {
     /// reports whether the write may have been applied.
     pub async fn remove(&self, host: &str) -> Result<bool, KvError> {
         let delete = Op::delete(KeyRange::One(self.key(host)));
-        let done = self.client.kv().transact(sequor_client::Transaction::new().then(delete)).await?;
+        let done = self.client.kv().transact(Transaction::new().then(delete)).await?;
         Ok(matches!(done.results.first(), Some(OpResult::Deleted { count: 1.., .. })))
     }
 
@@ -258,10 +263,11 @@ impl RebootLock {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
+    /// [`KvError::Decode`] if a stored value cannot be decoded.
     pub async fn holders(&self) -> Result<Vec<RebootSlot>, KvError> {
         let read = self.client.kv().all(RangeQuery::new(self.keys())).await?;
-        Ok(read.page.items.iter().filter_map(|item| parse(item.value.as_ref()?)).collect())
+        decode_slots(&read.page.items)
     }
 
     /// Returns the names of the hosts that wait for a slot, in queue order.
@@ -276,20 +282,20 @@ impl RebootLock {
 
     /// Returns the name of the lock in whose queue the hosts wait.
     fn queue_lock_name(&self) -> String {
-        format!("reboot/{}", self.fleet)
+        NAMESPACE.lock_name(&self.fleet)
     }
 
     fn keys(&self) -> KeyRange {
-        KeyRange::prefix(reserved_prefix("down", &self.fleet))
+        SLOT.range(&self.fleet)
     }
 
     fn key(&self, host: &str) -> Bytes {
-        [&reserved_prefix("down", &self.fleet)[..], host.as_bytes()].concat().into()
+        SLOT.subkey(&self.fleet, host)
     }
 }
 
-fn parse(value: &Bytes) -> Option<RebootSlot> {
-    postcard::from_bytes(value).ok()
+fn decode_slots(items: &[KeyValue]) -> Result<Vec<RebootSlot>, KvError> {
+    items.iter().map(|item| Ok(RebootSlot::decode(item)?)).collect()
 }
 
 /// Returns whether a host holds a slot.

@@ -22,10 +22,12 @@ use std::{
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use sequor_client::{
-    Client, Config, Consumer, ConsumerBuilder, ConsumerError, KvError, Lease, Record,
+    Client, Config, Consumer, ConsumerBuilder, ConsumerError, Lease, Record,
     protocol::{FenceScope, Offset, ProducerId, TrimRequest},
 };
-use sequor_jobs::{InterruptedRunPolicy, MissedRunPolicy, Schedule, ScheduleClient, ScheduledRunOutcome};
+use sequor_jobs::{
+    MissedRunPolicy, RetryOn, Schedule, ScheduleClient, TaskAction, TaskError, TaskResult, WorkOutcome,
+};
 use sequor_sim::{SimulatedCluster, SimulatedProcess, simulate};
 use tokio::{
     task::JoinSet,
@@ -230,28 +232,21 @@ async fn run_cron_worker(harness: Harness, client: Client) {
     let schedules = ScheduleClient::new(&client);
     loop {
         let Ok(lease) = schedules.lease(harness.ttl()).await else { continue };
-        let _over: Result<(), KvError> = async {
+        let _over: Result<(), TaskError> = async {
             while !lease.remaining().is_zero() {
-                if let Some(run) = schedules.pending_runs().await?.first()
+                if let Some(run) = schedules.pending_runs(None).await?.items.first()
                     && let Some(run) = schedules.claim(run, "worker", &lease).await?
                 {
-                    for _ in 0..3 {
-                        harness.work(&format!("scheduled run {}", run.fire_time_ms), &lease, 0..2000).await;
+                    let mut attempt = schedules.attempt(&run, &lease);
+                    if attempt.next_action().await? == TaskAction::Work {
+                        for _ in 0..3 {
+                            harness
+                                .work(&format!("scheduled run {}", run.fire_time_ms), &lease, 0..2000)
+                                .await;
+                        }
+                        attempt.report_work(WorkOutcome::Done(TaskResult::Absent)).await?;
                     }
-                    let (worker, last_line, interruptions) =
-                        (String::new(), String::new(), run.interruptions);
-                    schedules
-                        .finish(
-                            &run,
-                            ScheduledRunOutcome::Ran {
-                                worker,
-                                code: 0,
-                                took_ms: 0,
-                                last_line,
-                                interruptions,
-                            },
-                        )
-                        .await?;
+                    schedules.finish(&run).await?;
                 } else {
                     sleep(2 * SECOND).await;
                 }
@@ -372,11 +367,9 @@ async fn run_scenario(harness: Harness, cluster: SimulatedCluster) {
     consumer_builder(&client, GROUPS[0]).join().await.unwrap().leave().await.unwrap();
     drop(consumer_builder(&client, GROUPS[1]).join_partitioned(PARTITIONS).await.unwrap());
     let (schedules, now_ms) = (ScheduleClient::new(&client), client.time_ms().await.unwrap());
-    let bill = Schedule {
-        catch_up: MissedRunPolicy::All,
-        interrupted: InterruptedRunPolicy::Again,
-        ..Schedule::new("* * * * *", ["bill"])
-    };
+    let mut bill = Schedule::new("* * * * *", ["bill"]);
+    bill.catch_up = MissedRunPolicy::All;
+    bill.retry.retry_on = Some(RetryOn::Any);
     schedules.add("bill", bill, now_ms - PENDING_RUNS * 60_000).await.unwrap();
 
     // The finite tasks and the fault injectors end on their own. The other tasks run until the test ends.
@@ -429,10 +422,7 @@ async fn run_scenario(harness: Harness, cluster: SimulatedCluster) {
         "FALSE ALARM: the operator skipped {skipped} of {open:?}"
     );
     let history = schedules.history("bill", 100).await.unwrap();
-    assert!(
-        history.iter().all(|past| matches!(past.outcome, ScheduledRunOutcome::Ran { .. })),
-        "SKIPPED: {history:?}"
-    );
+    assert!(history.iter().all(|past| past.outcome.is_done()), "SKIPPED: {history:?}");
 }
 
 #[test]

@@ -3,7 +3,9 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod client_outages;
+mod job_steps;
 mod run_once;
+mod scheduled_tasks;
 mod schedules;
 mod soak;
 

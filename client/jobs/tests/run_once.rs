@@ -1,4 +1,4 @@
-//! Simulation tests of `Client::once`: callers that race, are cancelled, or are frozen in the middle of their task.
+//! Simulation tests of `once`: callers that race, are cancelled, or are frozen in the middle of their task.
 //! `tools/tests/once_behaviours.toml` covers sequences of calls.
 
 use std::{
@@ -18,8 +18,8 @@ use sequor_client::{
     protocol::{GetStatusRequest, KeepAliveRequest},
 };
 use sequor_jobs::{
-    DeletedTasks, JobsExt, RunOnceAttempt, RunOnceBuilder, RunOnceClaimResult, RunOnceError, RunOnceOutput,
-    TaskAction, TaskResolution, TaskResult, TaskUpdateError, WorkOutcome, delete_tasks, unknown_tasks,
+    DeletedTasks, JobsExt, RunOnceBuilder, RunOnceClaimResult, TaskAction, TaskAttempt, TaskError,
+    TaskOutput, TaskResolution, TaskResult, TaskUpdateError, WorkOutcome, delete_tasks, unknown_tasks,
 };
 use sequor_sim::{NetworkProfile, simulate};
 use tokio::time::{sleep, timeout};
@@ -41,7 +41,7 @@ impl Bank {
         once: RunOnceBuilder,
         delay: Duration,
         time_limit: Duration,
-    ) -> Result<RunOnceOutput, RunOnceError> {
+    ) -> Result<TaskOutput, TaskError> {
         let (bank, checked) = (self.clone(), self.clone());
         let once = once.check(move || ready(Ok::<_, Infallible>((checked.charges() > 0).then_some("found"))));
         let request = async move {
@@ -53,11 +53,11 @@ impl Bank {
     }
 }
 
-async fn succeed(once: RunOnceBuilder) -> Result<RunOnceOutput, RunOnceError> {
+async fn succeed(once: RunOnceBuilder) -> Result<TaskOutput, TaskError> {
     once.run(|_| ready(Ok::<_, Infallible>("second"))).await
 }
 
-async fn start(once: RunOnceBuilder) -> Box<RunOnceAttempt> {
+async fn start(once: RunOnceBuilder) -> Box<TaskAttempt> {
     let Ok(RunOnceClaimResult::Acquired(mut attempt)) = once.claim(false).await else {
         panic!("not claimed")
     };
@@ -66,8 +66,8 @@ async fn start(once: RunOnceBuilder) -> Box<RunOnceAttempt> {
 }
 
 async fn task_keys(client: &Client, prefix: &str) -> usize {
-    let keys = client.kv().all(RangeQuery::new(KeyRange::prefix("\0task"))).await.unwrap().page.items;
-    keys.iter().filter(|item| String::from_utf8_lossy(&item.key).contains(&format!("once/{prefix}"))).count()
+    let keys = client.kv().all(RangeQuery::new(KeyRange::prefix("\0once\0"))).await.unwrap().page.items;
+    keys.iter().filter(|item| String::from_utf8_lossy(&item.key).contains(&format!("\0{prefix}"))).count()
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn concurrent_callers_get_one_result_despite_a_leader_crash() {
             let mut done = Vec::new();
             for call in calls {
                 match call.await.unwrap() {
-                    Err(RunOnceError::Failed(_)) => {}
+                    Err(TaskError::Failed(_)) => {}
                     other => done.push(other.unwrap()),
                 }
             }
@@ -130,16 +130,13 @@ fn work_of_a_frozen_caller_has_an_unknown_outcome_and_does_not_resume() {
         process.freeze();
         let rejected = succeed(client.once("close")).await;
         assert!(
-            matches!(&rejected, Err(RunOnceError::Unknown { outcome, .. }) if outcome.worker == "the frozen one"),
+            matches!(&rejected, Err(TaskError::Unknown { outcome, .. }) if outcome.worker == "the frozen one"),
             "{rejected:?}"
         );
         assert_eq!(succeed(client.once("close").retry_on_any()).await.unwrap().result.unwrap(), "second");
         process.thaw();
-        assert!(matches!(slow.await.unwrap(), Err(RunOnceError::Unknown { source: None, .. })));
-        assert!(matches!(
-            succeed(client.once("close").work("other")).await,
-            Err(RunOnceError::Conflict { .. })
-        ));
+        assert!(matches!(slow.await.unwrap(), Err(TaskError::Unknown { source: None, .. })));
+        assert!(matches!(succeed(client.once("close").work("other")).await, Err(TaskError::Conflict { .. })));
     });
 }
 
@@ -148,7 +145,7 @@ fn effect_that_arrives_after_a_timeout_is_not_repeated() {
     simulate(1, 1, |cluster| async move {
         let (client, bank) = (cluster.client().await.unwrap(), Bank::default());
         let first = bank.pay(client.once("pay"), 20 * SECOND, SECOND).await;
-        assert!(matches!(first, Err(RunOnceError::Unknown { source: Some(_), .. })), "{first:?}");
+        assert!(matches!(first, Err(TaskError::Unknown { source: Some(_), .. })), "{first:?}");
         let second = bank.pay(client.once("pay"), 20 * SECOND, SECOND).await.unwrap();
         sleep(60 * SECOND).await;
         assert_eq!((second.result.unwrap(), bank.charges()), ("found".into(), 1));
@@ -161,7 +158,7 @@ fn cancelled_caller_holds_the_lock_until_its_work_ends() {
         let (client, bank) = (cluster.client().await.unwrap(), Bank::default());
         let once = || client.once("pay").grace(Duration::ZERO);
         timeout(SECOND, bank.pay(once(), 60 * SECOND, 90 * SECOND)).await.unwrap_err();
-        assert!(matches!(succeed(once().wait(SECOND)).await, Err(RunOnceError::Busy(_))));
+        assert!(matches!(succeed(once().wait(SECOND)).await, Err(TaskError::Busy(_))));
         assert!(matches!(once().resolve(TaskResolution::Again).await, Err(TaskUpdateError::Running(_))));
         let second = bank.pay(once(), SECOND, 90 * SECOND).await.unwrap();
         sleep(90 * SECOND).await;
@@ -193,14 +190,14 @@ fn work_that_ends_after_its_lock_was_lost_is_recorded_unless_it_was_restarted() 
         }
         process.cut_off();
         sleep(20 * SECOND).await;
-        assert!(matches!(succeed(other.once("noticed")).await, Err(RunOnceError::Unknown { .. })));
+        assert!(matches!(succeed(other.once("noticed")).await, Err(TaskError::Unknown { .. })));
         succeed(other.once("restarted").retry_on_any()).await.unwrap();
         process.reconnect();
         let mut reports = Vec::new();
         for attempt in &mut attempts {
             reports.push(attempt.report_work(WorkOutcome::Done(TaskResult::Value("first".into()))).await);
         }
-        assert!(matches!(reports[..], [Ok(_), Ok(_), Err(RunOnceError::Superseded(_))]), "{reports:?}");
+        assert!(matches!(reports[..], [Ok(_), Ok(_), Err(TaskError::Superseded(_))]), "{reports:?}");
         for (name, result) in [("untouched", "first"), ("noticed", "first"), ("restarted", "second")] {
             assert_eq!(succeed(other.once(name)).await.unwrap().result.unwrap(), result);
         }

@@ -5,16 +5,17 @@ use std::{collections::BTreeMap, time::Duration};
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
+use sequor_client::{Lease, stored::StoredValue};
 use sequor_jobs::{
-    CronExpr, InterruptedRunPolicy, MissedRunPolicy, OverlappingRunPolicy, Schedule, ScheduleClient,
-    ScheduleError, ScheduledRunOutcome,
+    CronExpr, MissedRunPolicy, OverlappingRunPolicy, RetryOn, Schedule, ScheduleClient, ScheduleError,
+    ScheduledRun, ScheduledRunOutcome, SkipReason, TaskAction, TaskResult, TaskState, WorkOutcome,
 };
 use sequor_sim::simulate;
 
 const MINUTE_MS: i64 = 60_000;
-const HOUR_MS: i64 = 3_600_000;
+pub(crate) const HOUR_MS: i64 = 3_600_000;
 /// 2027-01-01 UTC, as Unix time in milliseconds.
-const START_MS: i64 = 1_798_761_600_000;
+pub(crate) const START_MS: i64 = 1_798_761_600_000;
 const YEAR_MS: i64 = 365 * 24 * HOUR_MS;
 
 fn schedule(
@@ -24,19 +25,34 @@ fn schedule(
     catch_up: MissedRunPolicy,
     overlap: OverlappingRunPolicy,
 ) -> Schedule {
-    let interrupted = InterruptedRunPolicy::Again;
-    Schedule { zone: zone.to_owned(), catch_up, overlap, interrupted, ..Schedule::new(calendar, [name]) }
+    let mut schedule = Schedule::new(calendar, [name]);
+    schedule.zone = zone.to_owned();
+    schedule.catch_up = catch_up;
+    schedule.overlap = overlap;
+    schedule.retry.retry_on = Some(RetryOn::Any);
+    schedule
 }
 
-/// Returns the outcome of a command that exited with `code`.
-fn exited_with(code: i32) -> ScheduledRunOutcome {
-    ScheduledRunOutcome::Ran {
-        worker: "worker".into(),
-        code,
-        took_ms: 1,
-        last_line: String::new(),
-        interruptions: 0,
-    }
+/// Executes a claimed run whose command exits with `code`, and finishes the run.
+pub(crate) async fn execute(schedules: &ScheduleClient, run: &ScheduledRun, lease: &Lease, code: u8) {
+    let mut attempt = schedules.attempt(run, lease);
+    assert_eq!(attempt.next_action().await.unwrap(), TaskAction::Work);
+    let outcome = match code {
+        0 => WorkOutcome::Done(TaskResult::Absent),
+        _ => WorkOutcome::Failed { reason: format!("exit code {code}"), is_declared_safe: true },
+    };
+    attempt.report_work(outcome).await.unwrap();
+    assert!(schedules.finish(run).await.unwrap());
+}
+
+/// Starts a claimed run, and abandons it without an outcome.
+pub(crate) async fn interrupt(schedules: &ScheduleClient, run: &ScheduledRun, lease: &Lease) {
+    assert_eq!(schedules.attempt(run, lease).next_action().await.unwrap(), TaskAction::Work);
+    schedules.abandon(run).await.unwrap();
+}
+
+fn is_unknown(outcome: &ScheduledRunOutcome) -> bool {
+    matches!(outcome, ScheduledRunOutcome::Started(task) if matches!(task.state, TaskState::Unknown(_)))
 }
 
 /// No worker runs from minute 2 until minute 5. Checks which minutes are executed and which are skipped.
@@ -59,14 +75,18 @@ fn missed_runs_follow_the_catch_up_policy() {
         schedules.tick(&lock, START_MS + 2 * MINUTE_MS + 1).await.unwrap();
         schedules.tick(&lock, START_MS + 5 * MINUTE_MS + 1).await.unwrap();
         let minute = |fire_time_ms: i64| (fire_time_ms - START_MS) / MINUTE_MS;
-        let pending = schedules.pending_runs().await.unwrap();
+        let pending = schedules.pending_runs(None).await.unwrap().items;
         for (name, _, runs, skipped) in cases {
             let run: Vec<_> =
                 pending.iter().filter(|run| run.name == name).map(|run| minute(run.fire_time_ms)).collect();
             assert_eq!(run, runs, "{name}");
             let past = schedules.history(name, 100).await.unwrap();
             let is_late = |past: &ScheduledRunOutcome| {
-                matches!(past, ScheduledRunOutcome::Late | ScheduledRunOutcome::Unclaimed { .. })
+                matches!(
+                    past,
+                    ScheduledRunOutcome::Skipped(SkipReason::Late)
+                        | ScheduledRunOutcome::Skipped(SkipReason::Unclaimed { .. })
+                )
             };
             assert!(past.iter().all(|past| is_late(&past.outcome)), "{past:?}");
             assert_eq!(
@@ -84,11 +104,11 @@ fn missed_runs_follow_the_catch_up_policy() {
 fn catch_up_policy_takes_precedence_over_overlap_policy() {
     let cases = [
         ("all", MissedRunPolicy::All, 2, None),
-        ("last", MissedRunPolicy::Last, 2, Some(ScheduledRunOutcome::Overlapped)),
-        ("none", MissedRunPolicy::None, 2, Some(ScheduledRunOutcome::Overlapped)),
+        ("last", MissedRunPolicy::Last, 2, Some(ScheduledRunOutcome::Skipped(SkipReason::Overlapped))),
+        ("none", MissedRunPolicy::None, 2, Some(ScheduledRunOutcome::Skipped(SkipReason::Overlapped))),
         ("late, all", MissedRunPolicy::All, 60, None),
         ("late, last", MissedRunPolicy::Last, 60, None),
-        ("late, none", MissedRunPolicy::None, 60, Some(ScheduledRunOutcome::Late)),
+        ("late, none", MissedRunPolicy::None, 60, Some(ScheduledRunOutcome::Skipped(SkipReason::Late))),
     ];
     simulate(1, 1, |cluster| async move {
         let schedules = ScheduleClient::new(&cluster.client().await.unwrap());
@@ -100,19 +120,19 @@ fn catch_up_policy_takes_precedence_over_overlap_policy() {
                 .await
                 .unwrap();
             schedules.tick(&lock, START_MS + MINUTE_MS).await.unwrap();
-            let first = schedules.next_runs().await.unwrap().remove(0);
+            let first = schedules.next_runs().await.unwrap().items.remove(0);
             let first = schedules.claim(&first, "worker", &lease).await.unwrap().unwrap();
             for _ in 0..2 {
                 schedules.tick(&lock, START_MS + minute * MINUTE_MS).await.unwrap();
             }
             let past = schedules.history(name, 10).await.unwrap().pop();
             assert_eq!(past.map(|past| past.outcome), outcome, "{name}");
-            let pending = schedules.next_runs().await.unwrap();
+            let pending = schedules.next_runs().await.unwrap().items;
             assert_eq!(pending.len(), 1 + usize::from(outcome.is_none()), "{name}");
             for waiting in &pending[1..] {
                 assert_eq!(schedules.claim(waiting, "worker", &lease).await.unwrap(), None, "{name}");
             }
-            schedules.finish(&first, exited_with(0)).await.unwrap();
+            execute(&schedules, &first, &lease, 0).await;
             schedules.remove(name).await.unwrap();
         }
     });
@@ -127,16 +147,20 @@ fn started_run_is_never_recorded_as_skipped() {
         let daily = schedule("a", "0 1 * * *", "UTC", MissedRunPolicy::None, OverlappingRunPolicy::Skip);
         schedules.add("a", daily, START_MS).await.unwrap();
         schedules.tick(&lock, START_MS + HOUR_MS).await.unwrap();
-        let run = schedules.next_runs().await.unwrap().remove(0);
-        schedules.abandon(&schedules.claim(&run, "worker", &lease).await.unwrap().unwrap()).await.unwrap();
+        let run = schedules.next_runs().await.unwrap().items.remove(0);
+        interrupt(&schedules, &schedules.claim(&run, "worker", &lease).await.unwrap().unwrap(), &lease).await;
         for _ in 0..2 {
             schedules.tick(&lock, START_MS + 2 * HOUR_MS).await.unwrap();
         }
-        assert_eq!(schedules.next_runs().await.unwrap().len(), 1, "the run is late, but is retried anyway");
+        assert_eq!(
+            schedules.next_runs().await.unwrap().items.len(),
+            1,
+            "the run is late, but is retried anyway"
+        );
         schedules.pause("a").await.unwrap();
         schedules.tick(&lock, START_MS + 2 * HOUR_MS).await.unwrap();
         let past = schedules.history("a", 10).await.unwrap();
-        assert_eq!(past[0].outcome, ScheduledRunOutcome::Interrupted { worker: "worker".into() });
+        assert!(is_unknown(&past[0].outcome), "{past:?}");
     });
 }
 
@@ -150,19 +174,19 @@ fn queued_run_does_not_expire_and_cancelled_run_is_not_retried() {
         schedules.add("a", hourly, START_MS).await.unwrap();
         let now_ms = START_MS + 2 * HOUR_MS;
         schedules.tick(&lock, now_ms).await.unwrap();
-        let pending = schedules.next_runs().await.unwrap();
+        let pending = schedules.next_runs().await.unwrap().items;
         let first = schedules.claim(&pending[0], "worker", &lease).await.unwrap().unwrap();
         schedules.reject(&pending[1], "another machine", START_MS).await.unwrap();
         schedules.expire(&lock, now_ms, HOUR_MS).await.unwrap();
-        schedules.finish(&first, exited_with(0)).await.unwrap();
+        execute(&schedules, &first, &lease, 0).await;
         schedules.expire(&lock, now_ms, HOUR_MS).await.unwrap();
 
         let second =
             schedules.claim(&pending[1], "worker", &lease).await.unwrap().expect("it has not expired");
         schedules.cancel("a").await.unwrap();
-        schedules.abandon(&second).await.unwrap();
+        interrupt(&schedules, &second, &lease).await;
         schedules.tick(&lock, now_ms).await.unwrap();
-        assert_eq!(schedules.next_runs().await.unwrap(), []);
+        assert_eq!(schedules.next_runs().await.unwrap().items, []);
     });
 }
 
@@ -175,7 +199,7 @@ fn unclaimed_run_records_the_workers_that_were_at_capacity() {
         let hourly = schedule("a", "0 * * * *", "UTC", MissedRunPolicy::Last, OverlappingRunPolicy::Skip);
         schedules.add("a", hourly, START_MS).await.unwrap();
         schedules.tick(&lock, START_MS + HOUR_MS).await.unwrap();
-        let run = schedules.next_runs().await.unwrap().remove(0);
+        let run = schedules.next_runs().await.unwrap().items.remove(0);
         schedules.defer(&run, "busy", &lease).await.unwrap();
         schedules.reject(&run, "another machine", START_MS).await.unwrap();
         schedules.expire(&lock, START_MS + HOUR_MS, 1).await.unwrap();
@@ -186,7 +210,8 @@ fn unclaimed_run_records_the_workers_that_were_at_capacity() {
             schedules.history("a", 10).await.unwrap().into_iter().map(|it| it.outcome).collect();
         assert_eq!(
             past,
-            [vec!["busy".to_owned()], Vec::new()].map(|full| ScheduledRunOutcome::Unclaimed { full })
+            [vec!["busy".to_owned()], Vec::new()]
+                .map(|full| ScheduledRunOutcome::Skipped(SkipReason::Unclaimed { full }))
         );
     });
 }
@@ -202,12 +227,13 @@ fn worker_reads_a_bounded_prefix_of_a_large_backlog() {
         }
         let (lock, now_ms) = (schedules.scheduler_lock().acquire().await.unwrap(), START_MS + 5 * HOUR_MS);
         schedules.tick(&lock, now_ms).await.unwrap();
-        let (pending, next) = (schedules.pending_runs().await.unwrap(), schedules.next_runs().await.unwrap());
+        let (pending, next) =
+            (schedules.pending_runs(None).await.unwrap().items, schedules.next_runs().await.unwrap().items);
         assert_eq!(pending.len(), 601);
         assert_eq!(next, [&pending[..64], &pending[300..365]].concat());
         schedules.pause("a").await.unwrap();
         schedules.resume("a", now_ms).await.unwrap();
-        assert_eq!(schedules.pending_runs().await.unwrap().len(), 301);
+        assert_eq!(schedules.pending_runs(None).await.unwrap().items.len(), 301);
     });
 }
 
@@ -225,20 +251,21 @@ fn forged_run_executes_the_command_of_its_schedule() {
         }
         let lock = schedules.scheduler_lock().acquire().await.unwrap();
         schedules.tick(&lock, START_MS + 60_001).await.unwrap();
-        let pending = |name: &str| format!("\0cron\0\0open\0{name}\0{:016x}", START_MS + 60_000);
+        let pending = |name: &str| format!("\0cron\0pending-run\0{name}\0{:016x}", START_MS + 60_000);
         let of_other = kv.get(pending("other")).await.unwrap().unwrap().value.unwrap();
         kv.put(pending("backup"), of_other.clone()).await.unwrap();
         kv.put(pending("no schedule"), of_other).await.unwrap();
-        let run = schedules.pending_runs().await.unwrap();
+        let run = schedules.pending_runs(None).await.unwrap().items;
         let commands: Vec<_> = run.iter().map(|run| (&*run.name, &*run.schedule.command[0])).collect();
         assert_eq!(commands, [("backup", "backup"), ("other", "other")]);
 
         // A run that was read before its schedule changed cannot be claimed with the old command.
         let lease = client.lease(std::time::Duration::from_secs(30)).await.unwrap();
-        let changed = Schedule { command: vec!["changed".into()], ..run[0].schedule.clone() };
-        kv.put("\0cron\0\0schedule\0backup", postcard::to_stdvec(&changed).unwrap()).await.unwrap();
+        let mut changed = run[0].schedule.clone();
+        changed.command = vec!["changed".into()];
+        kv.put("\0cron\0definition\0backup\0", changed.encode()).await.unwrap();
         assert_eq!(schedules.claim(&run[0], "worker", &lease).await.unwrap(), None);
-        let run = schedules.pending_runs().await.unwrap();
+        let run = schedules.pending_runs(None).await.unwrap().items;
         let running = schedules.claim(&run[0], "worker", &lease).await.unwrap().unwrap();
         assert_eq!(running.schedule.command, ["changed"]);
     });
@@ -253,25 +280,28 @@ fn abandoned_run_is_interrupted_without_waiting_for_the_lease() {
         let schedules = ScheduleClient::new(&client);
         let (lock, now_ms) = (schedules.scheduler_lock().acquire().await.unwrap(), START_MS + 60_001);
         let lease = client.lease(std::time::Duration::from_secs(30)).await.unwrap();
-        for (name, interrupted) in
-            [("left", InterruptedRunPolicy::Leave), ("paused", InterruptedRunPolicy::Again)]
-        {
-            let definition =
+        for (name, retry_on) in [("left", None), ("paused", Some(RetryOn::Any))] {
+            let mut definition =
                 schedule(name, "* * * * *", "UTC", MissedRunPolicy::Last, OverlappingRunPolicy::Skip);
-            schedules.add(name, Schedule { interrupted, ..definition }, START_MS).await.unwrap();
+            definition.retry.retry_on = retry_on;
+            schedules.add(name, definition, START_MS).await.unwrap();
             schedules.tick(&lock, now_ms).await.unwrap();
-            let run = schedules.pending_runs().await.unwrap().remove(0);
+            let run = schedules.pending_runs(None).await.unwrap().items.remove(0);
             let run = schedules.claim(&run, "worker", &lease).await.unwrap().unwrap();
             if name == "paused" {
                 schedules.pause(name).await.unwrap();
             }
             schedules.tick(&lock, now_ms).await.unwrap();
-            assert_eq!(schedules.pending_runs().await.unwrap().len(), 1, "the run is still executing");
-            schedules.abandon(&run).await.unwrap();
+            assert_eq!(
+                schedules.pending_runs(None).await.unwrap().items.len(),
+                1,
+                "the run is still executing"
+            );
+            interrupt(&schedules, &run, &lease).await;
             schedules.tick(&lock, now_ms).await.unwrap();
-            assert_eq!(schedules.pending_runs().await.unwrap(), []);
+            assert_eq!(schedules.pending_runs(None).await.unwrap().items, []);
             let past = schedules.history(name, 10).await.unwrap();
-            assert_eq!(past[0].outcome, ScheduledRunOutcome::Interrupted { worker: "worker".into() });
+            assert!(is_unknown(&past[0].outcome), "{past:?}");
         }
     });
 }
@@ -289,16 +319,18 @@ fn schedule_can_be_replaced_but_not_removed_during_a_run() {
         let lock = schedules.scheduler_lock().acquire().await.unwrap();
         schedules.tick(&lock, START_MS + MINUTE_MS).await.unwrap();
         let lease = client.lease(std::time::Duration::from_secs(30)).await.unwrap();
-        let run = schedules.pending_runs().await.unwrap().remove(0);
+        let run = schedules.pending_runs(None).await.unwrap().items.remove(0);
         let running = schedules.claim(&run, "worker", &lease).await.unwrap().unwrap();
         lock.release().await.unwrap();
 
         // Two fire times have elapsed without a scheduler tick. The new expression applies after them.
-        let hourly = Schedule { calendar: "0 * * * *".into(), ..sync("new") };
+        let mut hourly = sync("new");
+        hourly.calendar = "0 * * * *".into();
         let definition = schedules.replace("sync", hourly, START_MS + 3 * MINUTE_MS).await.unwrap();
         assert_eq!(definition.next_ms, START_MS + HOUR_MS);
-        let pending = schedules.pending_runs().await.unwrap();
-        let commands: Vec<_> = pending.iter().map(|run| &*run.schedule.command[0]).collect();
+        let pending = schedules.pending_runs(None).await.unwrap().items;
+        let commands: Vec<_> =
+            [&running].into_iter().chain(&pending[1..]).map(|run| &*run.schedule.command[0]).collect();
         assert_eq!(commands, ["old", "new", "new"]);
         assert!(
             schedules.claim(&pending[1], "other", &lease).await.unwrap().is_none(),
@@ -307,16 +339,19 @@ fn schedule_can_be_replaced_but_not_removed_during_a_run() {
         let rejected = schedules.remove("sync").await.unwrap_err();
         assert!(matches!(rejected, ScheduleError::Running { worker, .. } if worker == "worker"));
 
-        assert!(schedules.finish(&running, exited_with(1)).await.unwrap());
-        assert_eq!(schedules.history("sync", 10).await.unwrap()[0].outcome, exited_with(1));
-        assert_eq!(schedules.statuses().await.unwrap()[0].failures(), 1);
-        assert_eq!(schedules.health().await.unwrap().statuses, schedules.statuses().await.unwrap());
+        execute(&schedules, &running, &lease, 1).await;
+        assert!(schedules.history("sync", 10).await.unwrap()[0].outcome.is_failure());
+        assert_eq!(schedules.statuses().await.unwrap().items[0].failures(), 1);
+        assert_eq!(
+            schedules.health().await.unwrap().statuses.items,
+            schedules.statuses().await.unwrap().items
+        );
         let next = schedules.claim(&pending[1], "other", &lease).await.unwrap().unwrap();
-        assert!(schedules.finish(&next, exited_with(0)).await.unwrap());
-        let status = schedules.statuses().await.unwrap().remove(0);
+        execute(&schedules, &next, &lease, 0).await;
+        let status = schedules.statuses().await.unwrap().items.remove(0);
         assert_eq!((status.failures(), status.success_ms), (0, Some(pending[1].fire_time_ms)));
         schedules.remove("sync").await.unwrap();
-        assert_eq!(schedules.pending_runs().await.unwrap(), []);
+        assert_eq!(schedules.pending_runs(None).await.unwrap().items, []);
     });
 }
 
@@ -332,7 +367,7 @@ fn fire_times_during_a_pause_are_skipped_even_without_a_worker() {
             .unwrap();
         schedules.pause("a").await.unwrap();
         schedules.resume("a", START_MS + 3 * MINUTE_MS).await.unwrap();
-        assert_eq!(schedules.pending_runs().await.unwrap(), [], "the unclaimed run is skipped");
+        assert_eq!(schedules.pending_runs(None).await.unwrap().items, [], "the unclaimed run is skipped");
         schedules
             .tick(&schedules.scheduler_lock().acquire().await.unwrap(), START_MS + 4 * MINUTE_MS)
             .await
@@ -340,13 +375,15 @@ fn fire_times_during_a_pause_are_skipped_even_without_a_worker() {
         schedules.pause("a").await.unwrap();
         schedules.resume("a", START_MS + 4 * MINUTE_MS + 1).await.unwrap();
         assert_eq!(
-            schedules.pending_runs().await.unwrap(),
+            schedules.pending_runs(None).await.unwrap().items,
             [],
             "the unclaimed run is skipped, although no fire time elapsed during the pause"
         );
         let past = schedules.history("a", 10).await.unwrap();
         assert_eq!(
-            past.iter().filter(|past| past.outcome == ScheduledRunOutcome::Paused).count(),
+            past.iter()
+                .filter(|past| past.outcome == ScheduledRunOutcome::Skipped(SkipReason::Paused))
+                .count(),
             4,
             "{past:?}"
         );
@@ -381,10 +418,10 @@ fn each_fire_time_in_a_year_has_exactly_one_outcome() {
             schedules.tick(&lock, now_ms).await.unwrap();
             dead.into_iter().for_each(|dead| cluster.restart(dead).unwrap());
             let lease = client.lease(std::time::Duration::from_secs(10)).await.unwrap();
-            for run in schedules.pending_runs().await.unwrap() {
+            for run in schedules.pending_runs(None).await.unwrap().items {
                 let run = schedules.claim(&run, "worker", &lease).await.unwrap().unwrap();
                 *start_counts.entry((run.name.clone(), run.fire_time_ms)).or_default() += 1;
-                assert!(schedules.finish(&run, exited_with(0)).await.unwrap());
+                execute(&schedules, &run, &lease, 0).await;
             }
             lock.release().await.unwrap();
             lease.revoke().await.unwrap();
@@ -421,10 +458,9 @@ fn clock_jump_is_rolled_back_and_no_run_executes_twice() {
         let lease = client.lease(std::time::Duration::from_secs(30)).await.unwrap();
         let run_pending = async || {
             let mut ran = Vec::new();
-            for run in schedules.pending_runs().await.unwrap() {
+            for run in schedules.pending_runs(None).await.unwrap().items {
                 let run = schedules.claim(&run, "worker", &lease).await.unwrap().unwrap();
-                let outcome = exited_with(0);
-                assert!(schedules.finish(&run, outcome).await.unwrap());
+                execute(&schedules, &run, &lease, 0).await;
                 ran.push((run.name.clone(), run.fire_time_ms - START_MS));
             }
             ran
@@ -461,8 +497,8 @@ fn fire_time_occurs_once_when_workers_have_different_tzdb_versions() {
         for (name, fire_time_ms) in before {
             schedules.add(name, daily(name), START_MS).await.unwrap();
             // The previous worker ran the schedule today at a different hour, and stored tomorrow's fire time.
-            let next_ms = postcard::to_stdvec(&(START_MS + DAY_MS + fire_time_ms)).unwrap();
-            client.kv().put(format!("\0cron\0\0schedule\0{name}\0next"), next_ms).await.unwrap();
+            let next_ms = postcard::to_stdvec(&(1_u8, START_MS + DAY_MS + fire_time_ms)).unwrap();
+            client.kv().put(format!("\0cron\0next-fire-time\0{name}\0"), next_ms).await.unwrap();
             schedules.replace(name, daily(name), START_MS + HOUR_MS).await.unwrap();
         }
         let lock = schedules.scheduler_lock().acquire().await.unwrap();
@@ -470,9 +506,9 @@ fn fire_time_occurs_once_when_workers_have_different_tzdb_versions() {
         let mut ran = Vec::new();
         for hour in 2..72 {
             schedules.tick(&lock, START_MS + hour * HOUR_MS + 1).await.unwrap();
-            for run in schedules.pending_runs().await.unwrap() {
+            for run in schedules.pending_runs(None).await.unwrap().items {
                 let run = schedules.claim(&run, "worker", &lease).await.unwrap().unwrap();
-                assert!(schedules.finish(&run, exited_with(0)).await.unwrap());
+                execute(&schedules, &run, &lease, 0).await;
                 ran.push((run.name.clone(), run.fire_time_ms - START_MS));
             }
         }
@@ -507,14 +543,14 @@ fn health_has_only_the_schedules_that_may_need_attention() {
         let reported = async || {
             let health = schedules.health().await.unwrap();
             assert_eq!((health.active, health.restored), (2, 0));
-            health.statuses.into_iter().map(|status| status.name).collect::<Vec<_>>()
+            health.statuses.items.into_iter().map(|status| status.name).collect::<Vec<_>>()
         };
         let run = async |minute, code| {
             schedules.tick(&lock, START_MS + minute * MINUTE_MS + 1).await.unwrap();
             assert_eq!(reported().await, ["due"], "it has a pending run");
-            let pending = schedules.pending_runs().await.unwrap();
+            let pending = schedules.pending_runs(None).await.unwrap().items;
             let claimed = schedules.claim(&pending[0], "worker", &lease).await.unwrap().unwrap();
-            schedules.finish(&claimed, exited_with(code)).await.unwrap();
+            execute(&schedules, &claimed, &lease, code).await;
             reported().await.len()
         };
         assert_eq!([run(1, 1).await, run(2, 0).await, run(9, 0).await, run(10, 1).await], [1, 0, 0, 1]);

@@ -14,7 +14,7 @@ use std::{
 
 use jiff::{Timestamp, civil::DateTime};
 use sequor_client::{Client, Consumer, ConsumerError, Record};
-use sequor_jobs::{MissedRunPolicy, Schedule, ScheduleClient, ScheduledRunOutcome};
+use sequor_jobs::{MissedRunPolicy, Schedule, ScheduleClient, TaskAction, TaskResult, WorkOutcome};
 use sequor_sim::{SimulatedCluster, SimulatedProcess, SimulationBuilder};
 use tokio::time::sleep;
 
@@ -103,17 +103,14 @@ async fn execute_pending_runs(
     let (schedules, now_ms) = (ScheduleClient::new(client), client.time_ms().await?);
     let lock = schedules.scheduler_lock().acquire().await?;
     let next_ms = schedules.tick(&lock, now_ms).await?.next_ms.unwrap();
-    for due in schedules.pending_runs().await? {
+    for due in schedules.pending_runs(None).await?.items {
         let due = schedules.claim(&due, "worker", lock.lease()).await?.unwrap();
+        let mut attempt = schedules.attempt(&due, lock.lease());
+        assert_eq!(attempt.next_action().await?, TaskAction::Work);
         runs.lock().unwrap().push((due.name.clone(), due.fire_time_ms, client.wall_clock_ms()));
         client.producer("reports").open().await?.append(Record::new(vec![b'x'; 100_000])).await?;
-        let (worker, last_line) = (String::new(), String::new());
-        schedules
-            .finish(
-                &due,
-                ScheduledRunOutcome::Ran { worker, code: 0, took_ms: 0, last_line, interruptions: 0 },
-            )
-            .await?;
+        attempt.report_work(WorkOutcome::Done(TaskResult::Absent)).await?;
+        schedules.finish(&due).await?;
     }
     Ok(Duration::from_millis((next_ms - now_ms) as u64))
 }
@@ -138,8 +135,9 @@ async fn run_scenario(cluster: SimulatedCluster) {
     let (client, on_laptop) = (server.client().await.unwrap(), laptop.client().await.unwrap());
     let start_ms = client.time_ms().await.unwrap();
     for zone in ZONES {
-        let nightly = Schedule::new("30 2 * * *", ["report"]);
-        let nightly = Schedule { zone: zone.into(), catch_up: MissedRunPolicy::All, ..nightly };
+        let mut nightly = Schedule::new("30 2 * * *", ["report"]);
+        nightly.zone = zone.into();
+        nightly.catch_up = MissedRunPolicy::All;
         ScheduleClient::new(&client).add(&zone.replace('/', "."), nightly, start_ms).await.unwrap();
     }
     let worker = server.spawn(run_worker(client.clone(), runs.clone()));

@@ -330,7 +330,7 @@ class Client(ClientBase, _Closeable):
             def charge(order: Order) -> Receipt: ...
 
         `key` gives each call its name: a format string over the parameters, or a function of them. A name has at most
-        244 bytes. Later calls return the stored result. `client.once(name, work)` runs a function without parameters,
+        249 bytes. Later calls return the stored result. `client.once(name, work)` runs a function without parameters,
         and returns a `OnceResult`. Its arguments are those of a `partial`, or `arguments`.
 
         If the work raises an exception or its process dies, its outcome is unknown. It runs again only if `check`

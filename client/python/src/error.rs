@@ -7,7 +7,7 @@ use sequor_client::{
     AppendError, AppendOnceError, CallError, ConsumerError, ElectionError, KvError, LockError, TailError,
     WriteOutcome, core::NotAppliedError, protocol::Rejection,
 };
-use sequor_jobs::{RunOnceError, TaskUpdateError, UnknownOutcome};
+use sequor_jobs::{TaskError, TaskUpdateError, UnknownOutcome};
 
 /// The exception class. Each variant except `Value` has the name of its class in `pysequor.errors`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -188,29 +188,27 @@ impl From<LockError> for BindingError {
     }
 }
 
-impl From<RunOnceError> for BindingError {
-    fn from(error: RunOnceError) -> Self {
+impl From<TaskError> for BindingError {
+    fn from(error: TaskError) -> Self {
         match error {
-            RunOnceError::InvalidName => Self::from_error(ExceptionKind::Value, &error),
-            RunOnceError::Conflict { .. } => Self::from_error(ExceptionKind::Conflict, &error),
-            RunOnceError::Busy(_) => Self::from_error(ExceptionKind::LockHeld, &error),
-            RunOnceError::Unknown { outcome, .. } => {
+            TaskError::InvalidName => Self::from_error(ExceptionKind::Value, &error),
+            TaskError::Conflict { .. } => Self::from_error(ExceptionKind::Conflict, &error),
+            TaskError::Busy(_) => Self::from_error(ExceptionKind::LockHeld, &error),
+            TaskError::Unknown { outcome, .. } => {
                 let text = outcome.to_string();
                 Self { task: Some(outcome), ..Self::new(ExceptionKind::UnknownOutcome, text) }
             }
-            RunOnceError::ResultUnavailable(_) => Self::new(
+            TaskError::ResultUnavailable(_) => Self::new(
                 ExceptionKind::NoResult,
                 format!("{error}. If the caller does not need it, pass `ignore_result=True`"),
             ),
-            RunOnceError::Superseded(_) | RunOnceError::Lock(LockError::Lost) => {
+            TaskError::Superseded(_) | TaskError::Lock(LockError::Lost) => {
                 Self::from_error(ExceptionKind::LockLost, &error)
             }
-            RunOnceError::Unrecorded { .. } => Self::from_error(ExceptionKind::Unknown, &error),
-            RunOnceError::Lock(error) => Self::from_lock_wait(error),
-            // Only the front end for Rust closures returns these.
-            RunOnceError::Nested(_) | RunOnceError::Failed(_) => {
-                Self::from_error(ExceptionKind::Error, &error)
-            }
+            TaskError::Unrecorded { .. } => Self::from_error(ExceptionKind::Unknown, &error),
+            TaskError::Lock(error) => Self::from_lock_wait(error),
+            // Only the front end for Rust closures and job steps return the others.
+            _ => Self::from_error(ExceptionKind::Error, &error),
         }
     }
 }
@@ -226,6 +224,7 @@ impl From<TaskUpdateError> for BindingError {
             | TaskUpdateError::AlreadyDone(_)
             | TaskUpdateError::Unknown(_) => Self::from_error(ExceptionKind::Conflict, &error),
             TaskUpdateError::Kv(error) => error.into(),
+            _ => Self::from_error(ExceptionKind::Error, &error),
         }
     }
 }

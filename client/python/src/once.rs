@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pyo3::prelude::*;
 use sequor_client::{Client, LockError};
 use sequor_jobs::{
-    CheckOutcome, JobsExt, RunOnceAttempt, RunOnceBuilder, RunOnceClaimResult, RunOnceError, TaskAction,
+    CheckOutcome, JobsExt, RunOnceBuilder, RunOnceClaimResult, TaskAction, TaskAttempt, TaskError,
     TaskResult, TaskState, TaskSummary, WorkOutcome,
 };
 use tokio::{sync::Mutex, time::timeout};
@@ -100,7 +100,7 @@ pub(crate) async fn claim(
 }
 
 struct AttemptState {
-    attempt: Box<RunOnceAttempt>,
+    attempt: Box<TaskAttempt>,
     /// Whether the start of the work is recorded, and its end is not reported yet.
     awaits_work: bool,
 }
@@ -156,7 +156,7 @@ impl OnceAttempt {
         self.state.spawn_cancellable(|state, _| async move {
             let validity = state.lock().await.as_ref().ok_or(LockError::Lost)?.attempt.validity();
             match timeout(time.0, validity.lost_within(Duration::ZERO)).await {
-                Ok(()) => Err(RunOnceError::from(LockError::Lost).into()),
+                Ok(()) => Err(TaskError::from(LockError::Lost).into()),
                 Err(_elapsed) => Ok(()),
             }
         })

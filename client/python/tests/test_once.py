@@ -206,7 +206,7 @@ def test_mistakes_in_the_call_are_found_before_the_task_exists(client, name):
         client.once(key=name)(connect)(object())
     with pytest.raises(TypeError, match="key="):
         client.once(connect)
-    with pytest.raises(ValueError, match="244 bytes"):
+    with pytest.raises(ValueError, match="249 bytes"):
         client.once(name * 20, list)
     assert client.tasks(name) == []
 

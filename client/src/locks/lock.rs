@@ -133,19 +133,6 @@ pub enum LockError {
     /// The key prefix of a fence is empty. [`LockBuilder::fence_all_keys`] fences all keys.
     #[error("the key prefix of the fence is empty, so it would fence every key: specify the prefix")]
     EmptyFencePrefix,
-    /// The name of a job or the id of its run is invalid.
-    #[error(
-        "a job name and a run id must not be empty or contain control characters, and must have at most {} bytes \
-         together",
-        NAME_BYTES_MAX - "run//".len()
-    )]
-    InvalidJobRun,
-    /// The step of a job with this name was not started, because it is already done.
-    #[error("the step {} is already done: check the state of a step before starting it", .0.escape_debug())]
-    StepDone(String),
-    /// The step of a job with this name was not started, because an earlier attempt may have taken effect.
-    #[error("the outcome of the step {} is unknown: follow its `retry_plan` before starting it", .0.escape_debug())]
-    StepUnknown(String),
     /// A call to the cluster failed.
     #[error(transparent)]
     Call(#[from] CallError),

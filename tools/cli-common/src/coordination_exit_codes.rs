@@ -2,7 +2,7 @@
 //! request errors are in `connection.rs`.
 
 use sequor_client::{AclError, ConsumerError, IdAllocationError, LockError, backup::BackupError};
-use sequor_jobs::{CronExprError, RebootLockError, RunOnceError, ScheduleError, TaskUpdateError};
+use sequor_jobs::{CronExprError, RebootLockError, ScheduleError, TaskError, TaskUpdateError};
 use sequor_migrate_state::MigratorError;
 
 use crate::exit_codes::{CliExitCode, HasExitCode};
@@ -60,11 +60,16 @@ impl HasExitCode for CronExprError {
 impl HasExitCode for ScheduleError {
     fn exit_code(&self) -> CliExitCode {
         match self {
-            Self::InvalidName | Self::CronExpr(_) | Self::NoCommand | Self::TooLong => CliExitCode::Usage,
-            Self::NotFound(_) | Self::Exists(_) | Self::Running { .. } => CliExitCode::Precondition,
-            Self::SchedulerTimeout(_) => CliExitCode::Unreachable,
+            Self::InvalidName | Self::CronExpr(_) | Self::NoCommand | Self::TooLong | Self::Retries(_) => {
+                CliExitCode::Usage
+            }
+            Self::NotFound(_) | Self::Exists(_) | Self::Paused(_) | Self::Running { .. } => {
+                CliExitCode::Precondition
+            }
+            Self::Task(error) => error.exit_code(),
             Self::Lock(error) => error.exit_code(),
             Self::Kv(error) => error.exit_code(),
+            _ => CliExitCode::Error,
         }
     }
 }
@@ -99,17 +104,19 @@ impl HasExitCode for MigratorError {
     }
 }
 
-impl HasExitCode for RunOnceError {
+impl HasExitCode for TaskError {
     fn exit_code(&self) -> CliExitCode {
         match self {
-            Self::InvalidName | Self::Nested(_) => CliExitCode::Usage,
+            Self::InvalidName | Self::InvalidJobRun | Self::InvalidStep | Self::Nested(_) => {
+                CliExitCode::Usage
+            }
             Self::Conflict { .. } | Self::Busy(_) | Self::Unknown { .. } | Self::Superseded(_) => {
                 CliExitCode::Precondition
             }
-            Self::Failed(_) => CliExitCode::Error,
             Self::ResultUnavailable(_) => CliExitCode::ResultUnavailable,
             Self::Unrecorded { source, .. } => source.exit_code(),
             Self::Lock(error) => error.exit_code(),
+            _ => CliExitCode::Error,
         }
     }
 }
@@ -122,6 +129,7 @@ impl HasExitCode for TaskUpdateError {
             }
             Self::ResultTooLarge | Self::EmptyPrefix => CliExitCode::Usage,
             Self::Kv(error) => error.exit_code(),
+            _ => CliExitCode::Error,
         }
     }
 }
@@ -129,15 +137,12 @@ impl HasExitCode for TaskUpdateError {
 impl HasExitCode for LockError {
     fn exit_code(&self) -> CliExitCode {
         match self {
-            Self::Held { .. } | Self::Lost | Self::TimedOut | Self::StepDone(_) | Self::StepUnknown(_) => {
-                CliExitCode::Precondition
-            }
+            Self::Held { .. } | Self::Lost | Self::TimedOut => CliExitCode::Precondition,
             Self::InvalidName
             | Self::ReservedName(_)
             | Self::InvalidSlots
             | Self::FencedSemaphore
             | Self::EmptyFencePrefix
-            | Self::InvalidJobRun
             | Self::SlotsMismatch { .. } => CliExitCode::Usage,
             Self::Call(error) => error.exit_code(),
             Self::Kv(error) => error.exit_code(),
@@ -154,6 +159,7 @@ impl HasExitCode for RebootLockError {
             Self::Call(error) => error.exit_code(),
             Self::Kv(error) => error.exit_code(),
             Self::Watch(error) => error.exit_code(),
+            _ => CliExitCode::Error,
         }
     }
 }

@@ -3,8 +3,9 @@
 use std::{fs, path::Path};
 
 use sequor_cli_common::exit_codes::{CliError, CliExitCode};
+use sequor_jobs::Schedule;
 
-/// The commands that a worker may run. Any client with the ACL rule `cron` can add a schedule, so each machine decides
+/// The commands that a worker may run. Any client with a `cron` ACL rule can add a schedule, so each machine decides
 /// locally which commands it executes.
 #[derive(Debug)]
 pub(super) enum CommandAllowlist {
@@ -31,7 +32,13 @@ impl CommandAllowlist {
         Ok(Self::Only(lines.map(words).collect::<Result<_, _>>()?))
     }
 
-    pub(super) fn allows(&self, command: &[String]) -> bool {
+    /// Returns whether the command of a schedule and its check are allowed.
+    pub(super) fn allows_schedule(&self, schedule: &Schedule) -> bool {
+        self.allows(&schedule.command)
+            && (schedule.retry.check.is_empty() || self.allows(&schedule.retry.check))
+    }
+
+    fn allows(&self, command: &[String]) -> bool {
         let Self::Only(these) = self else { return true };
         these.iter().any(|allowed| match allowed.split_last() {
             Some((last, first)) if last == "*" => command.starts_with(first),
@@ -43,6 +50,16 @@ impl CommandAllowlist {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn check_of_a_schedule_must_be_allowed_too() {
+        let allowlist = CommandAllowlist::Only(vec![vec!["pay".into(), "*".into()]]);
+        let mut schedule = Schedule::new("@daily", ["pay"]);
+        for (check, is_allowed) in [(vec![], true), (vec!["pay".into()], true), (vec!["sh".into()], false)] {
+            schedule.retry.check = check;
+            assert_eq!(allowlist.allows_schedule(&schedule), is_allowed);
+        }
+    }
 
     #[test]
     fn command_matches_exactly_or_with_wildcard_arguments() {

@@ -1,24 +1,18 @@
 //! Executes the command of one scheduled run, and records its outcome.
 
-use std::{
-    process::Stdio,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    schedules::run_outcome::RunOutcomeJson,
-    terminal::{
-        buffered_stdout,
-        humanize::{format_timestamp, time},
-        sanitize::sanitize,
-    },
+    terminal::{buffered_stdout, humanize::format_timestamp, sanitize::sanitize},
 };
-use sequor_jobs::{ScheduleClient, ScheduleHistoryEntry, ScheduledRun, ScheduledRunOutcome};
+use sequor_jobs::{ScheduleClient, ScheduledRun, TaskAttempt};
 use tokio::time::sleep;
 
-use crate::supervisor::{
-    CommandExit, CommandSlot, OutputForwarder, SupervisedCommand, Supervisor, lock_lost,
+use crate::{
+    job::task_executor::{OutputMode, TaskEnd, TaskExecutor},
+    supervisor::{CommandArgs, CommandSlot, Supervisor},
 };
 
 /// Delay before retrying after an error.
@@ -35,8 +29,9 @@ pub(super) fn log(text: &str) {
 pub(super) async fn log_and_back_off(error_context: &str, failure: CliError) -> Result<(), CliError> {
     if let CliError::Message { exit: CliExitCode::NotAllowed, .. } = failure {
         // Replace the brokers' error. It names the narrowest ACL rule for the rejected request, whereas a worker needs
-        // the rule `cron`.
-        let text = "the cluster rejected this worker. It needs the ACL rule `cron`: see `sequor access list`";
+        // the rule `cron *`.
+        let text =
+            "the cluster rejected this worker. It needs the ACL rule `cron *`: see `sequor access list`";
         return Err(CliExitCode::NotAllowed.because(format!("{error_context}: {text}")));
     }
     log(&format!("{error_context}: {failure}"));
@@ -68,99 +63,66 @@ pub(super) struct ClaimedRun {
 }
 
 impl ClaimedRun {
-    /// Runs the command and records its outcome.
-    pub(super) async fn run(self, mut slot: CommandSlot) {
-        let Self { scheduled_run: due, schedules, supervisor } = &self;
-        let error_context = format!("{}: cannot record the outcome", due.name);
-        let written = match self.execute(&mut slot).await {
-            Ok(outcome) => {
-                self.log_failure(&outcome);
-                retry_until_ok(&error_context, || schedules.finish(due, outcome.clone())).await.map(drop)
-            }
-            Err(reason) => {
-                let reason = if reason == lock_lost() {
-                    "this machine lost contact with the cluster"
-                } else {
-                    "this worker is shutting down"
-                };
-                log(&format!("{}: stopped, because {reason}", due.name));
-                // Record explicitly that the run was abandoned, instead of relying on lease expiry. Log time does not
-                // advance while no broker runs, so the lease may still be alive, and then only this worker knows that
-                // the command has stopped.
-                retry_until_ok(&error_context, || schedules.abandon(due)).await
-            }
+    /// Executes the run's task, and then finishes or abandons the run.
+    pub(super) async fn run(self, mut attempt: TaskAttempt, mut slot: CommandSlot) {
+        let Self { scheduled_run: run, schedules, supervisor } = &self;
+        let error_context = format!("{}: cannot record the outcome", run.name);
+        let written = if Box::pin(self.execute(&mut attempt, &mut slot)).await {
+            retry_until_ok(&error_context, || schedules.finish(run)).await.map(drop)
+        } else {
+            // Release the claim explicitly, instead of relying on lease expiry. Log time does not advance while no
+            // broker runs, so the lease may still be alive, and then only this worker knows that the command has
+            // stopped.
+            retry_until_ok(&error_context, || schedules.abandon(run)).await
         };
         if let Err(rejection) = written {
             supervisor.stop_on_rejection(rejection);
         }
     }
 
-    /// Runs the command. An error means that the run has no outcome, and that the `--interrupted` policy applies.
-    async fn execute(&self, slot: &mut CommandSlot) -> Result<ScheduledRunOutcome, CliError> {
-        let (ScheduledRun { fire_time_ms, schedule, interruptions, .. }, started) =
-            (&self.scheduled_run, Instant::now());
-        let command = SupervisedCommand::new(&schedule.command)
-            .unattended()
-            .leave_running(schedule.leave_running)
-            .env("SEQUOR_FIRE_TIME", format_timestamp(*fire_time_ms));
-        let (end, last_line) = match slot
-            .start(command.with_timeout(schedule.timeout).stdout(Stdio::piped()).pipe_stderr(true))
-        {
-            Err(reason) if self.supervisor.stop_reason().is_some() => return Err(reason),
-            Err(error) => (CommandExit::Code(127), error.to_string()),
-            Ok(outputs) => {
-                let printed = OutputForwarder::start(outputs);
-                let end = tokio::select! {
-                    end = slot.wait() => end?,
-                    () = self.cancelled() => {
-                        slot.cancel();
-                        slot.wait().await?
-                    }
-                };
-                (end, if end == CommandExit::Code(0) { String::new() } else { printed.last_line().await })
-            }
+    /// Executes the task, and logs a failure. Returns `false` if another worker may have to continue it.
+    async fn execute(&self, attempt: &mut TaskAttempt, slot: &mut CommandSlot) -> bool {
+        let ScheduledRun { name, fire_time_ms, schedule, .. } = &self.scheduled_run;
+        let fire_time = format_timestamp(*fire_time_ms);
+        let task_name = format!("{name} at {fire_time}");
+        let executor = TaskExecutor {
+            name: &task_name,
+            log,
+            command: schedule.command.iter().map(Into::into).collect(),
+            retry: &schedule.retry,
+            supervision: CommandArgs { timeout: schedule.timeout, leave_running: schedule.leave_running },
+            output: OutputMode::Logged,
+            environment: vec![("SEQUOR_FIRE_TIME", fire_time)],
+            input_files: Vec::new(),
+            cancellation: Some(self.cancelled().boxed().shared()),
+            supervisor: &self.supervisor,
         };
-        let worker = self.scheduled_run.worker.clone().unwrap_or_default();
-        let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let reason = match end {
-            CommandExit::Code(code) => {
-                return Ok(ScheduledRunOutcome::Ran {
-                    worker,
-                    code: code.into(),
-                    took_ms,
-                    last_line,
-                    interruptions: *interruptions,
-                });
+
+        match executor.execute(attempt, slot).await {
+            Ok(TaskEnd::Succeeded(_) | TaskEnd::FoundDone(_)) => return true,
+            Ok(TaskEnd::Failed(failure)) => log(&format!("{task_name} failed: {}", failure.reason)),
+            Ok(TaskEnd::Unknown(outcome, _)) => {
+                let check = outcome.check_error.map(|error| format!(". Its check failed: {error}"));
+                log(&format!(
+                    "the outcome of {task_name} is unknown: {}{}",
+                    outcome.reason,
+                    check.unwrap_or_default()
+                ));
             }
-            CommandExit::TimedOut => {
-                format!("timed out after {}", time(schedule.timeout.unwrap_or_default()))
+            Ok(TaskEnd::Stopped) => log(&format!("{task_name} was stopped before its next attempt")),
+            Err(error) => {
+                log(&format!("{task_name}: {}", CliError::from(error)));
+                sleep(RETRY_DELAY).await;
+                return false;
             }
-            CommandExit::Cancelled => "cancelled by a user".to_owned(),
-        };
-        Ok(ScheduledRunOutcome::Stopped { worker, reason, took_ms })
+        }
+        self.supervisor.stop_reason().is_none()
     }
 
     /// Waits until the run is cancelled.
     async fn cancelled(&self) {
         while self.schedules.cancelled(&self.scheduled_run).await.is_err() {
             sleep(RETRY_DELAY).await;
-        }
-    }
-
-    /// Logs the outcome if it is a failure.
-    fn log_failure(&self, outcome: &ScheduledRunOutcome) {
-        let ended = RunOutcomeJson::new(&ScheduleHistoryEntry {
-            fire_time_ms: self.scheduled_run.fire_time_ms,
-            outcome: outcome.clone(),
-        });
-        if outcome.is_failure() {
-            let line = ended.last_line.as_ref().map(|line| format!(": {line}")).unwrap_or_default();
-            let (name, at) = (&self.scheduled_run.name, format_timestamp(self.scheduled_run.fire_time_ms));
-            log(&format!(
-                "{name}, scheduled for {at}, failed after {}: {}{line}",
-                ended.format_duration(),
-                ended.describe()
-            ));
         }
     }
 }

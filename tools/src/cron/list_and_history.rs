@@ -1,7 +1,9 @@
 //! `cron list` and `cron history`: the status of schedules and the outcomes of their runs.
 
+use std::collections::BTreeSet;
+
 use sequor_cli_common::{
-    exit_codes::CliError,
+    exit_codes::{CliError, CliExitCode},
     global_flags::OutputFormat,
     schedules::{
         pending_runs::{PendingRunJson, PendingRuns},
@@ -14,7 +16,7 @@ use sequor_cli_common::{
         table::{RowStyle, Table},
     },
 };
-use sequor_client::Client;
+use sequor_client::{Client, stored::DecodeError};
 use sequor_jobs::{PauseReason, Schedule, ScheduleClient};
 use serde::Serialize;
 
@@ -58,7 +60,7 @@ struct ScheduleJson<'a> {
     pending: Vec<PendingRunJson>,
     /// The outcome of the most recent finished run.
     last: Option<RunOutcomeJson>,
-    /// Fire time of the last run that exited with code 0.
+    /// Fire time of the last run that is done.
     last_success_ms: Option<i64>,
     /// Number of failed runs since the last success.
     failures: usize,
@@ -67,8 +69,9 @@ struct ScheduleJson<'a> {
 pub(super) async fn list(args: &ListArgs, client: &Client) -> Result<(), CliError> {
     let head = ["schedule", "when", "time zone", "last", "next", "state", "command"];
     let (mut output, mut table) = (BufferedStdout::new(), Table::new(head));
-    let waiting = PendingRuns::load(client).await?;
-    for status in ScheduleClient::new(client).statuses().await? {
+    let waiting = PendingRuns::load(client, None).await?;
+    let statuses = ScheduleClient::new(client).statuses().await?;
+    for status in statuses.items {
         let (name, failures) = (&status.name, status.failures());
         let last = status.recent.last().map(RunOutcomeJson::new);
         let Schedule { calendar, zone, command, pause, next_ms, .. } = &status.schedule;
@@ -119,33 +122,57 @@ pub(super) async fn list(args: &ListArgs, client: &Client) -> Result<(), CliErro
     if args.output == OutputFormat::Table {
         output.buffer().extend_from_slice(table.text(..0).as_bytes());
     }
-    output.flush().await
+    output.flush().await?;
+    report_undecodable(statuses.undecodable.iter().chain(&waiting.undecodable))
+}
+
+/// Fails with the keys whose schedules or runs are missing from the output, if there are any.
+fn report_undecodable<'a>(errors: impl Iterator<Item = &'a DecodeError>) -> Result<(), CliError> {
+    let messages: BTreeSet<_> = errors.map(ToString::to_string).collect();
+    if messages.is_empty() {
+        return Ok(());
+    }
+    Err(CliExitCode::Precondition
+        .because(format!("the output is incomplete: {}", Vec::from_iter(messages).join("; "))))
 }
 
 pub(super) async fn history(args: &HistoryArgs, client: &Client) -> Result<(), CliError> {
     let (mut output, mut table) =
-        (BufferedStdout::new(), Table::new(["fire time", "outcome", "worker", "duration", "last line"]));
+        (BufferedStdout::new(), Table::new(["fire time", "outcome", "worker", "duration", "reason"]));
     let past = ScheduleClient::new(client).history(&args.name, args.limit).await?;
     let ended = past.iter().map(RunOutcomeJson::new).map(|ended| (ended.row_style(), ended));
-    let open = PendingRuns::load(client).await?.of_schedule(&args.name).into_iter();
+    let pending = PendingRuns::load(client, Some(&args.name)).await?;
+    let open = pending.of_schedule(&args.name).into_iter();
     let open = open.map(|PendingRunJson { fire_time_ms, state }| {
-        (RowStyle::Good, RunOutcomeJson { fire_time_ms, outcome: state, ..RunOutcomeJson::default() })
+        (
+            RowStyle::Good,
+            RunOutcomeJson {
+                fire_time_ms,
+                outcome: "pending",
+                reason: Some(state),
+                ..RunOutcomeJson::default()
+            },
+        )
     });
     for (style, ended) in ended.chain(open) {
         match args.output {
             OutputFormat::Json => output.push_json(&ended),
             OutputFormat::Table => {
-                let (words, took) = (sanitize(&ended.describe()), ended.format_duration());
-                let (worker, line) = (ended.worker.unwrap_or_default(), ended.last_line.unwrap_or_default());
-                table.row(
-                    style,
-                    [format_timestamp(ended.fire_time_ms), words, sanitize(&worker), took, sanitize(&line)],
-                );
+                let text = |cell: &Option<String>| sanitize(cell.as_deref().unwrap_or_default());
+                let cells = [
+                    format_timestamp(ended.fire_time_ms),
+                    ended.outcome_with_attempts(),
+                    text(&ended.worker),
+                    ended.format_duration(),
+                    text(&ended.reason),
+                ];
+                table.row(style, cells);
             }
         }
     }
     if args.output == OutputFormat::Table {
         output.buffer().extend_from_slice(table.text(3..4).as_bytes());
     }
-    output.flush().await
+    output.flush().await?;
+    report_undecodable(pending.undecodable.iter())
 }

@@ -30,11 +30,11 @@ async fn render(client: &Client) -> Result<String, KvError> {
     let (statuses, mut families) = (ScheduleClient::new(client).statuses().await?, MetricsBuilder::default());
     let mut gauge_per_schedule = |name, help, value: fn(&ScheduleStatus) -> Option<u64>| {
         let labelled = |it: &ScheduleStatus| Some(([("schedule", it.name.clone())], value(it)?));
-        families.gauge(name, help, statuses.iter().filter_map(labelled));
+        families.gauge(name, help, statuses.items.iter().filter_map(labelled));
     };
     gauge_per_schedule(
         "sequor_schedule_last_success_timestamp_seconds",
-        "Fire time of the last run that exited with code 0.",
+        "Fire time of the last run that is done.",
         |it| Some(u64::try_from(it.success_ms?).ok()? / 1000),
     );
     gauge_per_schedule(

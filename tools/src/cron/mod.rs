@@ -14,7 +14,7 @@ pub(crate) mod list_and_history;
 mod metrics;
 mod worker;
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Subcommand, ValueEnum};
 use sequor_cli_common::{
@@ -28,16 +28,16 @@ use sequor_cli_common::{
         sanitize::sanitize,
     },
 };
-use sequor_client::{Client, protocol::ClusterId};
-use sequor_jobs::{
-    CronExpr, InterruptedRunPolicy, MissedRunPolicy, OverlappingRunPolicy, PauseReason, Schedule,
-    ScheduleClient, ScheduledRun,
-};
+use sequor_client::Client;
+use sequor_jobs::{CronExpr, MissedRunPolicy, OverlappingRunPolicy, PauseReason, Schedule, ScheduleClient};
 use tokio::time::{Instant, sleep};
 
-use crate::supervisor::{CommandArgs, KILL_TIMEOUT};
+use crate::{
+    job::task_flags::{ResolutionArg, RetryArgs},
+    supervisor::{CommandArgs, KILL_TIMEOUT},
+};
 
-/// How long `cron cancel` waits for a command to exit. The command itself has a grace period of [`KILL_TIMEOUT`].
+/// How long `cron cancel` waits for a command to exit. The command itself is killed after [`KILL_TIMEOUT`].
 const CANCEL_TIMEOUT: Duration = KILL_TIMEOUT.saturating_mul(2);
 /// Interval between checks whether a cancelled command has exited.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -64,6 +64,8 @@ enum CronCommand {
     Resume(ResumeArgs),
     /// Stop the running command of a schedule, on whichever machine it runs.
     Cancel(NameArgs),
+    /// Record whether a run took effect: mark it as done, or run it again.
+    Resolve(ResolveArgs),
     /// Delete the recorded outcomes of a schedule's runs.
     DeleteHistory(DeleteHistoryArgs),
     /// Remove a schedule and its history.
@@ -82,7 +84,7 @@ occurrence.
 Examples:
   sequor cron add report \"30 2 * * *\" --timezone Europe/Berlin -- /usr/local/bin/report --daily
   sequor cron add sync \"*/5 * * * *\" --overlap wait -- /usr/local/bin/sync
-  sequor cron add bill \"0 0 1 * *\" --catch-up all --interrupted leave -- /usr/local/bin/bill
+  sequor cron add bill \"0 0 1 * *\" --catch-up all --check /usr/local/bin/is-billed -- /usr/local/bin/bill
   sequor cron add sync \"*/9 * * * *\" --timeout 5min --replace -- /usr/local/bin/sync")]
 struct AddArgs {
     /// Name of the schedule: 1 to 255 bytes.
@@ -105,9 +107,8 @@ struct AddArgs {
     #[arg(long, value_name = "POLICY")]
     overlap: Option<OverlapPolicy>,
 
-    /// What to do if a worker dies during a run: leave the run marked as interrupted, or run it again.
-    #[arg(long, value_name = "POLICY", default_value = "leave")]
-    interrupted: InterruptedRunArg,
+    #[command(flatten)]
+    retry: RetryArgs,
 
     #[command(flatten)]
     supervision: CommandArgs,
@@ -135,10 +136,27 @@ enum OverlapPolicy {
     Allow,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum InterruptedRunArg {
-    Leave,
-    Again,
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  sequor cron resolve bill 2026-12-01T00:00:00Z done
+  sequor cron resolve bill 2026-12-01T00:00:00Z again")]
+struct ResolveArgs {
+    /// Name of the schedule.
+    name: String,
+    /// Fire time of the run, as `sequor cron history` prints it.
+    #[arg(value_name = "FIRE_TIME", value_parser = parse_fire_time)]
+    fire_time_ms: i64,
+    /// Whether the run is done, or a worker runs it again without a check.
+    outcome: ResolutionArg,
+}
+
+fn parse_fire_time(text: &str) -> Result<i64, &'static str> {
+    let since_epoch =
+        humantime::parse_rfc3339(text).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    since_epoch
+        .and_then(|time| time.as_millis().try_into().ok())
+        .ok_or("expected a time such as 2026-12-01T00:00:00Z")
 }
 
 #[derive(Debug, clap::Args)]
@@ -208,6 +226,9 @@ async fn run_admin_command(command: CronCommand, client: &Client) -> Result<(), 
         CronCommand::Pause(args) => Ok(schedules.pause(&args.name).await?),
         CronCommand::Resume(args) => resume(args, client).await,
         CronCommand::Cancel(args) => cancel(&args.name, client).await,
+        CronCommand::Resolve(args) => {
+            Ok(schedules.resolve(&args.name, args.fire_time_ms, args.outcome.resolution(None)?).await?)
+        }
         CronCommand::DeleteHistory(args) => {
             let deleted = schedules.prune_history(&args.name, args.keep).await?;
             buffered_stdout::print(&format!("{} deleted\n", format_count(deleted, "outcome")))
@@ -218,30 +239,22 @@ async fn run_admin_command(command: CronCommand, client: &Client) -> Result<(), 
 }
 
 async fn add(args: AddArgs, client: &Client) -> Result<(), CliError> {
-    let schedule = Schedule {
-        calendar: args.when,
-        zone: args.timezone,
-        command: args.command,
-        catch_up: match args.catch_up {
-            CatchUpPolicy::None => MissedRunPolicy::None,
-            CatchUpPolicy::Last => MissedRunPolicy::Last,
-            CatchUpPolicy::All => MissedRunPolicy::All,
-        },
-        overlap: match args.overlap {
-            None | Some(OverlapPolicy::Skip) => OverlappingRunPolicy::Skip,
-            Some(OverlapPolicy::Wait) => OverlappingRunPolicy::Wait,
-            Some(OverlapPolicy::Allow) => OverlappingRunPolicy::Allow,
-        },
-        interrupted: match args.interrupted {
-            InterruptedRunArg::Leave => InterruptedRunPolicy::Leave,
-            InterruptedRunArg::Again => InterruptedRunPolicy::Again,
-        },
-        timeout: args.supervision.timeout,
-        leave_running: args.supervision.leave_running,
-        pause: None,
-        next_ms: 0,
-        cluster: ClusterId::default(),
+    let mut schedule = Schedule::new(args.when, args.command);
+    schedule.zone = args.timezone;
+    schedule.catch_up = match args.catch_up {
+        CatchUpPolicy::None => MissedRunPolicy::None,
+        CatchUpPolicy::Last => MissedRunPolicy::Last,
+        CatchUpPolicy::All => MissedRunPolicy::All,
     };
+    schedule.overlap = match args.overlap {
+        None | Some(OverlapPolicy::Skip) => OverlappingRunPolicy::Skip,
+        Some(OverlapPolicy::Wait) => OverlappingRunPolicy::Wait,
+        Some(OverlapPolicy::Allow) => OverlappingRunPolicy::Allow,
+    };
+    schedule.retry = args.retry.options()?;
+    schedule.timeout = args.supervision.timeout;
+    schedule.leave_running = args.supervision.leave_running;
+
     let (schedules, now_ms) = (ScheduleClient::new(client), client.time_ms().await?);
     let stored = match args.replace {
         true => schedules.replace(&args.name, schedule, now_ms).await?,
@@ -276,8 +289,8 @@ async fn add(args: AddArgs, client: &Client) -> Result<(), CliError> {
 
 /// Prints how many pending runs of a replaced schedule will execute its new command.
 async fn warn_about_pending_runs(schedules: &ScheduleClient, name: &str) -> Result<(), CliError> {
-    let is_pending = |due: &&ScheduledRun| due.name == name && due.worker.is_none();
-    let waiting = schedules.pending_runs().await?.iter().filter(is_pending).count();
+    let waiting =
+        schedules.pending_runs(Some(name)).await?.items.iter().filter(|run| run.worker.is_none()).count();
     if waiting > 0 {
         let name = sanitize(name);
         cluster_wait_notice::notice(&format!(
@@ -294,12 +307,12 @@ async fn resume(args: ResumeArgs, client: &Client) -> Result<(), CliError> {
     if let Some(name) = args.name {
         return Ok(schedules.resume(&name, now_ms).await?);
     }
-    for (name, _) in schedules.list().await?.iter().filter(|(_, it)| it.pause == Some(PauseReason::Restored))
-    {
+    let all = schedules.list().await?;
+    for (name, _) in all.items.iter().filter(|(_, it)| it.pause == Some(PauseReason::Restored)) {
         schedules.resume(name, now_ms).await?;
         buffered_stdout::print(&format!("{} resumed\n", sanitize(name)))?;
     }
-    Ok(())
+    Ok(all.into_complete().map(drop)?)
 }
 
 /// Cancels the running commands of a schedule, and waits until they have exited.

@@ -21,7 +21,7 @@ use sequor_cli_common::{
     terminal::{humanize::describe_clock_skew, output_queue},
 };
 use sequor_client::{Client, KvError, Lease, Lock, LockError, Watcher};
-use sequor_jobs::{OverlappingRunPolicy, ScheduleClient, ScheduleError, ScheduledRun};
+use sequor_jobs::{Listing, OverlappingRunPolicy, ScheduleClient, ScheduleError, ScheduledRun};
 use tokio::{
     task::{self, JoinSet},
     time::{sleep, timeout},
@@ -46,13 +46,13 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
 Each run executes on one machine only. The command gets its fire time in SEQUOR_FIRE_TIME, and the context of the \
 cluster.
 
-This machine runs only the commands listed in the --allow file: one per line, quoted as in a shell. A final * allows \
-any arguments. A running worker picks up changes to the file.
+This machine runs only the commands and checks listed in the --allow file: one per line, quoted as in a shell. A \
+final * allows any arguments. A running worker picks up changes to the file.
 
-On SIGTERM, the worker claims no new runs and waits up to --grace for its commands. It then stops them, and they \
-count as interrupted.
+On SIGTERM, the worker claims no new runs and waits up to --drain-timeout for its commands. It then stops them, \
+and they count as interrupted.
 
-Exit code 6: the ACL rule `cron` was revoked from this client. The worker has stopped its commands, and other \
+Exit code 6: the ACL rule `cron *` was revoked from this client. The worker has stopped its commands, and other \
 workers continue.
 
 Examples:
@@ -63,7 +63,7 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     allow: Option<PathBuf>,
 
-    /// Run any scheduled command. Every client with the ACL rule `cron` can then run anything on this machine.
+    /// Run any scheduled command. Every client with a `cron` ACL rule can then run anything on this machine.
     #[arg(long, conflicts_with = "allow")]
     allow_any: bool,
 
@@ -75,10 +75,9 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration)]
     expire: Duration,
 
-    /// Grace period for running commands when the worker stops. After it, they are asked to exit, and killed 10 s
-    /// later.
+    /// How long a stopping worker waits for its commands. They are then asked to exit, and killed 10 s later.
     #[arg(long, value_name = "TIME", default_value = "1min", value_parser = duration)]
-    grace: Duration,
+    drain_timeout: Duration,
 
     /// Maximum number of concurrent commands on this machine. Further runs wait for a free slot or another worker.
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
@@ -123,8 +122,14 @@ pub(super) async fn run(args: RunArgs, client: Client, global: &GlobalArgs) -> R
     let mut interruptions = ShutdownSignalListener::listen()?;
     let listener = args.http.map(listen).transpose()?;
     let (schedules, name) = (ScheduleClient::new(&client), connection::process_name());
-    let worker =
-        CronWorker { client: client.clone(), schedules, name, allowlist: RefCell::new(allowed), args };
+    let worker = CronWorker {
+        client: client.clone(),
+        schedules,
+        name,
+        allowlist: RefCell::new(allowed),
+        logged: RefCell::default(),
+        args,
+    };
     let done = tokio::select! {
         done = worker.work(global, &mut interruptions) => done,
         never = metrics::serve(listener, client.clone()) => match never {},
@@ -141,10 +146,19 @@ struct CronWorker {
     schedules: ScheduleClient,
     name: String,
     allowlist: RefCell<CommandAllowlist>,
+    /// The lasting problems that this worker has already logged.
+    logged: RefCell<BTreeSet<String>>,
     args: RunArgs,
 }
 
 impl CronWorker {
+    fn log_once(&self, message: String) {
+        if !self.logged.borrow().contains(&message) {
+            log(&message);
+            self.logged.borrow_mut().insert(message);
+        }
+    }
+
     /// Acts as the scheduler whenever this worker holds the scheduler lock. Returns only if the ACL denies access.
     async fn run_scheduler(&self) -> Result<Infallible, CliError> {
         let locking = self.schedules.scheduler_lock().ttl(self.args.ttl).value(self.name.clone());
@@ -163,7 +177,7 @@ impl CronWorker {
 
     async fn schedule_while_leader(&self, lock: &Lock) -> Result<(), ScheduleError> {
         let (mut changes, mut pruned_at) = (self.schedules.watch().await?, Instant::now());
-        let (mut logged, mut is_skew_logged) = (BTreeSet::new(), false);
+        let mut is_skew_logged = false;
         let timeout_ms = i64::try_from(self.args.expire.as_millis()).unwrap_or(i64::MAX);
         loop {
             let now_ms = self.client.time_ms().await.map_err(KvError::from)?;
@@ -176,14 +190,17 @@ impl CronWorker {
             }
             let decided = self.schedules.tick(lock, now_ms).await?;
             self.schedules.expire(lock, now_ms, timeout_ms).await?;
-            for (name, error) in decided.invalid {
-                if logged.insert(name.clone()) {
-                    log(&format!("{name}: cannot be scheduled: {error}"));
-                }
+            let invalid =
+                decided.invalid.iter().map(|(name, error)| format!("{name}: cannot be scheduled: {error}"));
+            for message in invalid.chain(decided.undecodable.iter().map(ToString::to_string)) {
+                self.log_once(message);
             }
             if pruned_at.elapsed() > PRUNE_INTERVAL {
-                for (name, _) in self.schedules.list().await? {
-                    self.schedules.prune_history(&name, self.args.keep).await?;
+                for (name, _) in self.schedules.list().await?.items {
+                    match self.schedules.prune_history(&name, self.args.keep).await {
+                        Err(ScheduleError::Kv(KvError::Decode(error))) => self.log_once(error.to_string()),
+                        pruned => _ = pruned?,
+                    }
                 }
                 pruned_at = Instant::now();
             }
@@ -214,10 +231,10 @@ impl CronWorker {
         global: &GlobalArgs,
         interruptions: &mut ShutdownSignalListener,
     ) -> Result<(), CliError> {
-        let RunArgs { ttl, grace, max_commands, .. } = self.args;
+        let RunArgs { ttl, drain_timeout, max_commands, .. } = self.args;
         let rules = SupervisorConfig {
             max_slots: max_commands.into(),
-            on_signal: SignalPolicy::ShutdownAfter(grace),
+            on_signal: SignalPolicy::ShutdownAfter(drain_timeout),
         };
         loop {
             let lease = tokio::select! {
@@ -225,7 +242,7 @@ impl CronWorker {
                 _ = interruptions.next() => return Ok(()),
             };
             let supervisor = Supervisor::new(lease.validity(), rules, global);
-            let (commands, claimed, unclaimed_since, logged) = Default::default();
+            let (commands, claimed, unclaimed_since) = Default::default();
             let session = WorkerSession {
                 worker: self,
                 lease: &lease,
@@ -233,7 +250,6 @@ impl CronWorker {
                 commands,
                 claimed,
                 unclaimed_since,
-                logged_as_disallowed: logged,
             };
             let Err(failure) = supervisor.supervise(interruptions, session.work()).await;
             supervisor.release_lease(lease.revoke()).await;
@@ -256,8 +272,6 @@ struct WorkerSession<'a> {
     claimed: HashMap<task::Id, (String, i64)>,
     /// The runs that this worker cannot claim, each with the time since which it has been unclaimed.
     unclaimed_since: BTreeMap<(String, i64), Instant>,
-    /// The schedules for which this worker has logged that their command is not allowed.
-    logged_as_disallowed: BTreeSet<String>,
 }
 
 impl WorkerSession<'_> {
@@ -300,20 +314,20 @@ impl WorkerSession<'_> {
 
     async fn claim_pending(&mut self) -> Result<(), KvError> {
         let CronWorker { schedules, name, allowlist: allowed, .. } = self.worker;
-        let open = schedules.next_runs().await?;
+        let Listing { items: open, undecodable } = schedules.next_runs().await?;
+        undecodable.iter().for_each(|error| self.worker.log_once(error.to_string()));
         // Reload the allowlist after the request, which may have taken a long time.
         self.worker.reload_allowlist();
         let running: BTreeSet<_> =
             open.iter().filter(|due| due.worker.is_some()).map(|due| &due.name).collect();
         let (mut tried, mut unclaimed) = (BTreeSet::new(), Vec::new());
         for due in &open {
-            let is_first = tried.insert(&due.name);
+            let is_first = tried.insert(&due.name) && !running.contains(&due.name);
             if due.worker.is_some() {
-                self.recover_claim(due).await?;
-            } else if !allowed.borrow().allows(&due.schedule.command) {
-                if self.logged_as_disallowed.insert(due.name.clone()) {
-                    log(&format!("{}: its command is not allowed on this machine", due.name));
-                }
+                self.release_stray_claim(due).await?;
+            } else if !allowed.borrow().allows_schedule(&due.schedule) {
+                self.worker
+                    .log_once(format!("{}: its command or check is not allowed on this machine", due.name));
                 // Do not report a schedule whose command is already running on some worker.
                 unclaimed.extend((!running.contains(&due.name)).then_some((due, false)));
             } else if due.schedule.pause.is_some()
@@ -333,28 +347,28 @@ impl WorkerSession<'_> {
         self.report_unclaimed(unclaimed).await
     }
 
-    /// Starts a run whose claim by this worker succeeded, although the response to the claim was lost.
-    async fn recover_claim(&mut self, due: &ScheduledRun) -> Result<(), KvError> {
+    /// Releases a claim of this worker whose response was lost, so that the run can be claimed again.
+    async fn release_stray_claim(&self, due: &ScheduledRun) -> Result<(), KvError> {
         let is_known =
             |(name, fire_time_ms): &(String, i64)| (name, *fire_time_ms) == (&due.name, due.fire_time_ms);
         if due.worker.as_ref() == Some(&self.worker.name)
             && !self.claimed.values().any(is_known)
             && self.worker.schedules.lease_of(due).await? == Some(self.lease.id())
-            && let Some(slot) = self.supervisor.try_reserve_slot()
         {
-            self.start(due.clone(), slot);
+            self.worker.schedules.abandon(due).await?;
         }
         Ok(())
     }
 
     fn start(&mut self, due: ScheduledRun, slot: CommandSlot) {
         let run_key = (due.name.clone(), due.fire_time_ms);
+        let attempt = self.worker.schedules.attempt(&due, self.lease);
         let job = ClaimedRun {
             scheduled_run: due,
             schedules: self.worker.schedules.clone(),
             supervisor: self.supervisor.clone(),
         };
-        self.claimed.insert(self.commands.spawn(job.run(slot)).id(), run_key);
+        self.claimed.insert(self.commands.spawn(job.run(attempt, slot)).id(), run_key);
     }
 
     /// Reports to the cluster the runs that this worker cannot claim, once they have been unclaimed for
@@ -372,7 +386,7 @@ impl WorkerSession<'_> {
         if unclaimed.is_empty() {
             return Ok(());
         }
-        let known = schedules.rejections().await?;
+        let known = schedules.rejections(None).await?.items;
         let own = known.iter().filter(|known| known.worker == *name);
         let logged: BTreeSet<_> = own.map(|known| (&known.name, known.fire_time_ms)).collect();
         for (due, is_full) in

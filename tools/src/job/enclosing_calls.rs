@@ -7,8 +7,6 @@ use sequor_cli_common::{
     terminal::sanitize::sanitize,
 };
 
-use crate::supervisor::SupervisedCommand;
-
 /// The environment variable with all enclosing calls, one per line.
 const ENV_VAR: &str = "SEQUOR_ENCLOSING_CALLS";
 
@@ -21,7 +19,7 @@ pub(super) fn reject_nested(call: &str) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Tells a command that it runs inside `call`.
-pub(super) fn enclose(command: SupervisedCommand, call: &str) -> SupervisedCommand {
-    command.env(ENV_VAR, format!("{}{call}\n", env::var(ENV_VAR).unwrap_or_default()))
+/// Returns the environment variable that tells a command that it runs inside `call`.
+pub(super) fn enclosing_variable(call: &str) -> (&'static str, String) {
+    (ENV_VAR, format!("{}{call}\n", env::var(ENV_VAR).unwrap_or_default()))
 }

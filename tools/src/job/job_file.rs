@@ -6,12 +6,12 @@ use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     global_flags::duration,
 };
-use sequor_jobs::{DEFAULT_GRACE, RetryPolicy};
-use serde::Deserialize;
+use sequor_jobs::{RetryOn, RetryOptions};
+use serde::{Deserialize, Deserializer, de::Error as _};
 
-use super::retry_on::RetryOn;
+use super::task_flags::{CommandArgv, RetryArgs};
 
-/// One step of a job.
+/// One step of a job. The keys from `check` to `backoff` are those of [`RetryArgs`].
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Step {
@@ -19,22 +19,17 @@ pub(super) struct Step {
     pub(super) command: Vec<String>,
     #[serde(default)]
     pub(super) needs: Vec<String>,
-    /// The failures that are safe to retry.
-    pub(super) retry_on: Option<RetryOn>,
-    /// Command that exits with 0 if the step completed, and with 1 and nothing on stderr if it did not.
+    check: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "deserialize_duration")]
+    grace: Option<Duration>,
+    #[serde(default, deserialize_with = "deserialize_retry_on")]
+    retry_on: Option<RetryOn>,
     #[serde(default)]
-    pub(super) check: Vec<String>,
-    /// How long after a failed attempt its effect can still arrive.
-    #[serde(default = "default_grace", deserialize_with = "deserialize_duration")]
-    grace: Duration,
-    /// Number of retries after a failure.
-    #[serde(default)]
-    pub(super) retries: u32,
-    /// Delay before the first retry. It doubles with each retry.
-    #[serde(default = "default_backoff", deserialize_with = "deserialize_duration")]
-    pub(super) backoff: Duration,
+    retries: u32,
+    #[serde(default, deserialize_with = "deserialize_duration")]
+    backoff: Option<Duration>,
     /// Maximum run time of the step.
-    #[serde(default, deserialize_with = "deserialize_timeout")]
+    #[serde(default, deserialize_with = "deserialize_duration")]
     pub(super) timeout: Option<Duration>,
     /// Whether the step ends when its own process exits, even if processes that it started keep running.
     #[serde(default)]
@@ -42,28 +37,25 @@ pub(super) struct Step {
 }
 
 impl Step {
-    pub(super) fn retry_policy(&self) -> RetryPolicy {
-        let retries_any = self.retry_on == Some(RetryOn::Any);
-        RetryPolicy { has_check: !self.check.is_empty(), retries_any, grace: self.grace }
+    pub(super) fn retry_options(&self) -> Result<RetryOptions, CliError> {
+        let Self { check, grace, retry_on, retries, backoff, .. } = self.clone();
+        RetryArgs { check: check.map(CommandArgv), grace, retry_on, retries, backoff }.options()
     }
 }
 
-fn default_backoff() -> Duration {
-    Duration::from_secs(1)
+fn deserialize_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    duration(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
 }
 
-fn default_grace() -> Duration {
-    DEFAULT_GRACE
-}
+fn deserialize_retry_on<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<RetryOn>, D::Error> {
+    let value = toml::Value::deserialize(deserializer)?;
+    if value.as_str() == Some("any") {
+        return Ok(Some(RetryOn::Any));
+    }
 
-fn deserialize_timeout<'de, D: serde::Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<Duration>, D::Error> {
-    deserialize_duration(deserializer).map(Some)
-}
-
-fn deserialize_duration<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-    duration(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+    let codes = value.try_into().ok().filter(|codes: &Vec<_>| !codes.is_empty());
+    let expected = "expected \"any\", or a list of exit codes from 1 to 255, such as [75]";
+    Ok(Some(RetryOn::Codes(codes.ok_or_else(|| D::Error::custom(expected))?)))
 }
 
 /// A job, as read from its TOML file.
@@ -97,6 +89,10 @@ impl Job {
         job.validate_and_sort()
     }
 
+    pub(super) fn has_step(&self, name: &str) -> bool {
+        self.steps.iter().any(|step| step.name == name)
+    }
+
     /// Returns whether any step needs the result of `step`.
     pub(super) fn is_needed(&self, step: &str) -> bool {
         self.steps.iter().any(|other| other.needs.iter().any(|need| need == step))
@@ -116,11 +112,7 @@ impl Job {
             if step.command.is_empty() {
                 return Err(invalid(step, "has no command".into()));
             }
-            if step.retries > 0 && step.check.is_empty() && step.retry_on.is_none() {
-                let problem = "has `retries`, but may take effect although it fails. Add a `check`, or declare the \
-                               safe failures with `retry_on = [CODE]` or `retry_on = \"any\"`";
-                return Err(invalid(step, problem.into()));
-            }
+            step.retry_options().map_err(|error| invalid(step, format!("is invalid: {error}")))?;
             if let Some(need) =
                 step.needs.iter().find(|need| self.steps.iter().all(|other| other.name != **need))
             {
@@ -183,7 +175,7 @@ mod tests {
         let alike = "[[step]]\nname = 'b-c'\ncommand = ['x']\n[[step]]\nname = 'b_c'\ncommand = ['x']\n";
         let both = alike.to_owned() + &step("command = ['x']\nneeds = ['b-c', 'b_c']");
         assert!(job(&both).unwrap_err().contains("both be in SEQUOR_RESULT_B_C"));
-        assert!(job(&step("command = ['x']\nretries = 1")).unwrap_err().contains("Add a `check`"));
+        assert!(job(&step("command = ['x']\nretries = 1")).unwrap_err().contains("needs `check`"));
         for safe in ["check = ['y']", "retry_on = 'any'", "retry_on = [75]"] {
             job(&step(&format!("command = ['x']\nretries = 1\n{safe}"))).unwrap();
         }

@@ -5,20 +5,19 @@
 //! | `job_file.rs` | the job file format |
 //! | `runner.rs` | executes a job |
 //! | `run_once/` | `sequor once`: one command, without a file |
-//! | `retry_on.rs` | the failures that are declared safe to retry |
-//! | `check_answer.rs` | what counts as a check's answer "not done" |
+//! | `task_flags.rs`, `task_executor.rs` | the flags and the execution of a task's command, also for `cron` |
 //! | `enclosing_calls.rs` | rejects a call inside its own command |
 //! | `output_tail.rs` | captures the tail of a command's output |
 
-mod check_answer;
 mod enclosing_calls;
 mod job_file;
 mod output_tail;
-mod retry_on;
 pub(crate) mod run_once;
 mod runner;
+pub(crate) mod task_executor;
+pub(crate) mod task_flags;
 
-use std::{borrow::Cow, collections::BTreeMap};
+use std::collections::BTreeMap;
 
 use clap::Subcommand;
 use sequor_cli_common::{
@@ -34,7 +33,9 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::Client;
-use sequor_jobs::{JobLedgerEntry, JobRunHandle, JobRunState, JobRunSummary, StepEvent, purge_runs, runs};
+use sequor_jobs::{
+    JobRunHandle, JobRunState, JobRunSummary, RetainedResult, TaskState, TaskSummary, purge_runs, runs,
+};
 use serde::Serialize;
 
 /// Maximum number of characters of a result that `sequor run why` prints as text.
@@ -152,21 +153,7 @@ pub(crate) async fn run(args: JobArgs, global: &GlobalArgs) -> Result<(), CliErr
     let mut output = BufferedStdout::new();
     match command {
         JobCommand::Status(args) => status(&args, &client, &mut output).await?,
-        JobCommand::Why(ShowRunArgs { name, output: format }) => {
-            for row in find_run(&client, &name).await?.0.events().await?.iter().map(StepEventJson::new) {
-                match format {
-                    OutputFormat::Json => output.push_json(&row),
-                    OutputFormat::Table => {
-                        let StepEventJson { at_ms, revision, step, result, .. } = &row;
-                        let (at, description) = (format_timestamp(*at_ms), row.describe());
-                        let result = result.as_ref().map(|result| result_preview(result)).unwrap_or_default();
-                        output.line(&sanitize(&format!(
-                            "{at}  revision {revision}  {step}  {description}{result}"
-                        )));
-                    }
-                }
-            }
-        }
+        JobCommand::Why(args) => why(&args, &client, &mut output).await?,
         JobCommand::History(args) => history(&args, &client, &mut output).await?,
         JobCommand::Cancel(name) => _ = find_run(&client, &name).await?.0.cancel().await?,
         JobCommand::DeleteHistory(args) => {
@@ -185,13 +172,10 @@ fn program_with_context(global: &GlobalArgs) -> String {
     shell_quoting::program() + &context.unwrap_or_default()
 }
 
-/// Returns a handle to a run, and the last event of each of its steps. Fails if the run does not exist.
-async fn find_run(
-    client: &Client,
-    name: &RunName,
-) -> Result<(JobRunHandle, Vec<JobLedgerEntry<StepEvent>>), CliError> {
+/// Returns a handle to a run, and its history. Fails if the run does not exist.
+async fn find_run(client: &Client, name: &RunName) -> Result<(JobRunHandle, Vec<TaskSummary>), CliError> {
     let steps = JobRunHandle::new(client, &name.job, &name.id);
-    let events = steps.last_events().await?;
+    let events = steps.history().await?;
     if events.is_empty() {
         let run = format!("run {} of {}", name.id, name.job);
         return Err(CliExitCode::Precondition.because(format!("there is no {}", sanitize(&run))));
@@ -200,47 +184,59 @@ async fn find_run(
 }
 
 async fn status(args: &ShowRunArgs, client: &Client, output: &mut BufferedStdout) -> Result<(), CliError> {
-    let (steps, mut last) = find_run(client, &args.name).await?;
-    if args.output == OutputFormat::Json {
-        // Replace each step's last event with its full version, which includes the result. Only the JSON output needs
-        // it.
-        for record in steps.events().await? {
-            if let Some(known) = last.iter_mut().find(|known| known.event.step() == record.event.step()) {
-                *known = record;
-            }
-        }
-        last.iter().for_each(|record| output.push_json(&StepEventJson::new(record)));
-        return Ok(());
-    }
+    let (run, _) = find_run(client, &args.name).await?;
     let mut table = Table::new(["step", "state", "since"]);
-    for row in last.iter().map(StepEventJson::new) {
-        table.row(
-            row.row_style(),
-            [sanitize(row.step), sanitize(&row.describe()), format_timestamp(row.at_ms)],
-        );
+    for step in run.steps().await? {
+        let style = match step.state {
+            TaskState::Done => RowStyle::Good,
+            TaskState::Running => RowStyle::Plain,
+            TaskState::Failed(_) | TaskState::Unknown(_) => RowStyle::Bad,
+        };
+        match args.output {
+            OutputFormat::Json => output.push_json(&StepJson::new(&step, run.result(&step.name).await?)),
+            OutputFormat::Table => table.row(
+                style,
+                [sanitize(&step.name), sanitize(&describe_step(&step)), format_timestamp(step.at_ms)],
+            ),
+        }
     }
-    output.buffer().extend_from_slice(table.text(..0).as_bytes());
-    if let Some(worker) = steps.worker().await? {
-        output.line(&format!("running on {}", sanitize(&worker)));
+
+    if args.output == OutputFormat::Table {
+        output.buffer().extend_from_slice(table.text(..0).as_bytes());
+        if let Some(worker) = run.worker().await? {
+            output.line(&format!("running on {}", sanitize(&worker)));
+        }
     }
     Ok(())
 }
 
-/// The JSON output for an event of a step.
-#[derive(Debug, Serialize)]
-struct StepEventJson<'a> {
-    step: &'a str,
-    /// `started`, `done`, `failed`, `unknown` or `pending`.
-    state: &'static str,
-    at_ms: i64,
-    revision: u64,
-    /// The worker that started the step.
-    worker: Option<&'a str>,
-    /// Why the step failed, or who or what decided that it must run again.
-    reason: Option<&'a str>,
-    result: Option<Cow<'a, str>>,
-    /// Number of bytes that were dropped from the start of the result.
-    truncated_bytes: u64,
+async fn why(args: &ShowRunArgs, client: &Client, output: &mut BufferedStdout) -> Result<(), CliError> {
+    let (run, history) = find_run(client, &args.name).await?;
+    for (index, step) in history.iter().enumerate() {
+        let is_current = history[index + 1..].iter().all(|later| later.name != step.name);
+        let row = StepJson::new(step, if is_current { run.result(&step.name).await? } else { None });
+        if args.output == OutputFormat::Json {
+            output.push_json(&row);
+            continue;
+        }
+
+        let at = format_timestamp(step.at_ms);
+        let mut line = format!("{at}  revision {}  {}  {}", row.revision, step.name, describe_step(step));
+        if row.truncated_bytes > 0 {
+            line += &format!(", with {} of its result truncated", format_count(row.truncated_bytes, "byte"));
+        }
+        line.extend(row.result.as_deref().map(result_preview));
+        output.line(&sanitize(&line));
+    }
+    Ok(())
+}
+
+fn describe_step(step: &TaskSummary) -> String {
+    if step.state == TaskState::Running {
+        format!("started by {}", step.worker)
+    } else {
+        step.state.to_string()
+    }
 }
 
 /// Returns the end of a result, for text output.
@@ -252,46 +248,35 @@ fn result_preview(result: &str) -> String {
     }
 }
 
-impl<'a> StepEventJson<'a> {
-    fn new(record: &'a JobLedgerEntry<StepEvent>) -> Self {
-        let (at_ms, revision, step) = (record.at_ms, record.revision.0, record.event.step());
-        let (worker, reason, result, result_rest) = (None, None, None, 0);
-        let row =
-            Self { step, state: "", at_ms, revision, worker, reason, result, truncated_bytes: result_rest };
-        match &record.event {
-            StepEvent::Started { worker, .. } => Self { state: "started", worker: Some(worker), ..row },
-            StepEvent::Done { result, truncated_bytes: rest, .. } => Self {
-                state: "done",
-                result: Some(String::from_utf8_lossy(result)),
-                truncated_bytes: *rest,
-                ..row
-            },
-            StepEvent::Failed { reason, .. } => Self { state: "failed", reason: Some(reason), ..row },
-            StepEvent::Unknown { reason, .. } => Self { state: "unknown", reason: Some(reason), ..row },
-            StepEvent::Reset { source, .. } => Self { state: "pending", reason: Some(source), ..row },
-        }
-    }
+/// The JSON output for a state of a step.
+#[derive(Debug, Serialize)]
+struct StepJson<'a> {
+    step: &'a str,
+    /// `running`, `done`, `failed` or `unknown`.
+    state: &'static str,
+    at_ms: i64,
+    revision: u64,
+    /// The worker that started the last attempt.
+    worker: &'a str,
+    /// How the last attempt ended, unless it is running or done.
+    reason: Option<&'a str>,
+    result: Option<String>,
+    /// Number of bytes that were dropped from the start of the result.
+    truncated_bytes: u64,
+}
 
-    fn describe(&self) -> String {
-        match (self.state, self.worker.or(self.reason)) {
-            ("started", Some(worker)) => format!("started by {worker}"),
-            ("pending", Some(source)) => format!("reset to pending by {source}"),
-            (state, Some(reason)) => format!("{state}: {reason}"),
-            (state, None) if self.truncated_bytes > 0 => {
-                format!(
-                    "{state}, with {} of its result truncated",
-                    format_count(self.truncated_bytes, "byte")
-                )
-            }
-            (state, None) => state.to_owned(),
-        }
-    }
-
-    fn row_style(&self) -> RowStyle {
-        match self.state {
-            "done" => RowStyle::Good,
-            "failed" | "unknown" => RowStyle::Bad,
-            _ => RowStyle::Plain,
+impl<'a> StepJson<'a> {
+    fn new(step: &'a TaskSummary, result: Option<RetainedResult>) -> Self {
+        let result = result.filter(|_| step.state == TaskState::Done);
+        Self {
+            step: &step.name,
+            state: step.state.as_str(),
+            at_ms: step.at_ms,
+            revision: step.revision.0,
+            worker: &step.worker,
+            reason: step.state.reason(),
+            result: result.as_ref().map(|result| String::from_utf8_lossy(&result.bytes).into_owned()),
+            truncated_bytes: result.map_or(0, |result| result.truncated_bytes),
         }
     }
 }

@@ -1,10 +1,7 @@
 //! Captures the tail of a command's output. All output is still read, so that the command never blocks on a full pipe.
 
 use rustix::io::read;
-use sequor_cli_common::exit_codes::CliError;
 use tokio::{io::AsyncReadExt as _, process::ChildStdout};
-
-use crate::supervisor::{CommandExit, CommandSlot};
 
 /// The capacity of the largest pipe in bytes. A process that the command left running may write more without end.
 const DRAIN_BYTES_MAX: usize = 1 << 20;
@@ -50,21 +47,6 @@ impl OutputTail {
             self.bytes.extend_from_slice(&chunk[..count]);
         }
         &self.bytes[before..]
-    }
-
-    /// Reads until the command exits, and returns how it ended.
-    pub(super) async fn read_to_end(
-        &mut self,
-        mut stdout: ChildStdout,
-        slot: &mut CommandSlot,
-    ) -> Result<CommandExit, CliError> {
-        let end = tokio::select! {
-            () = async { while self.read(&mut stdout).await.is_some() {} } => slot.wait().await,
-            end = slot.wait() => end,
-        };
-        self.drain_pipe(&stdout);
-        self.truncate_front(self.max_bytes);
-        end
     }
 }
 

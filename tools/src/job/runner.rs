@@ -1,18 +1,15 @@
 //! Executes a job: runs its steps in order, starting with the first one that is not done.
 
 use std::{
-    fs::{self, Permissions},
-    io::{IsTerminal as _, stderr},
-    os::unix::fs::PermissionsExt as _,
-    path::{Path, PathBuf},
-    process::Stdio,
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use clap::ValueHint;
 use sequor_cli_common::{
     connection,
-    exit_codes::{CliError, CliExitCode, ErrorContext as _},
+    exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, session_ttl},
     signals::ShutdownSignalListener,
     terminal::{
@@ -25,30 +22,21 @@ use sequor_cli_common::{
 };
 use sequor_client::{LockError, protocol::Revision};
 use sequor_jobs::{
-    CHUNKED_VALUE_BYTES_MAX, JobRunHandle, JobStepRunner, RetryStep, StepEvent, StepState, purge_runs,
+    CHUNKED_VALUE_BYTES_MAX, JobRunHandle, JobStepRunner, TaskState, TaskSummary, UnknownOutcome, purge_runs,
 };
-use tempfile::TempDir;
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::timeout;
 
 use super::{
-    check_answer::require_not_done,
-    enclosing_calls::{enclose, reject_nested},
+    enclosing_calls::{enclosing_variable, reject_nested},
     job_file::{Job, Step, result_env_var},
-    output_tail::OutputTail,
     program_with_context,
+    task_executor::{OutputMode, TAIL_BYTES, TaskEnd, TaskExecutor},
+    task_flags::ResolutionArg,
 };
-use crate::supervisor::{
-    self, CommandArgs, CommandExit, CommandSlot, STOP_ON_SIGNAL, SupervisedCommand, Supervisor,
-    SupervisorStopReason, WaitArgs, is_executable, last_line, signal_from_exit_code,
-};
+use crate::supervisor::{self, CommandArgs, STOP_ON_SIGNAL, Supervisor, SupervisorStopReason, WaitArgs};
 
 /// The run id if `--id` is not given.
 const DEFAULT_RUN_ID: &str = "1";
-/// Maximum stored size in bytes of a step result that no other step needs.
-const UNUSED_RESULT_BYTES_MAX: usize = 64 << 10;
-/// The advice for a step whose check reported "not done" before the end of the grace period.
-const CHECKED_TOO_EARLY: &str = "Its check reports not done, but the effect can still arrive. If you run the job \
-                                 again, it checks again after the grace period, and then retries the step. ";
 /// The timeout of a step if neither the job file nor the command line sets one.
 const DEFAULT_STEP_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -65,7 +53,7 @@ pub(super) struct RunArgs {
 
     /// Resolve a step whose outcome is unknown: STEP=done marks it as done, STEP=again runs it again.
     #[arg(long, value_name = "STEP=OUTCOME", value_parser = parse_resolution)]
-    resolve: Option<(String, bool)>,
+    resolve: Option<(String, ResolutionArg)>,
 
     /// File with the result of the step that --resolve marks as done. Later steps that need the result read it.
     #[arg(long, value_name = "FILE", requires = "resolve", value_hint = ValueHint::FilePath)]
@@ -86,10 +74,10 @@ pub(super) struct RunArgs {
     ttl: Duration,
 }
 
-fn parse_resolution(text: &str) -> Result<(String, bool), String> {
+fn parse_resolution(text: &str) -> Result<(String, ResolutionArg), String> {
     match text.rsplit_once('=') {
-        Some((step, "done")) => Ok((step.to_owned(), true)),
-        Some((step, "again")) => Ok((step.to_owned(), false)),
+        Some((step, "done")) => Ok((step.to_owned(), ResolutionArg::Done)),
+        Some((step, "again")) => Ok((step.to_owned(), ResolutionArg::Again)),
         _ => Err("expected STEP=done or STEP=again".to_owned()),
     }
 }
@@ -109,13 +97,12 @@ pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), Cl
     let mut interruptions = ShutdownSignalListener::listen()?;
     let steps = JobRunHandle::new(&client, &job.name, args.id.as_deref().unwrap_or(DEFAULT_RUN_ID))
         .wait(args.wait.time());
-    let wait_deadline = args.wait.time().and_then(|wait| Instant::now().checked_add(wait));
     // Clear an earlier cancellation. From here on, a cancellation applies to this invocation.
     steps.resume().await?;
     let resolved_revision = revision_to_resolve(&args, &steps).await?;
     let done = loop {
         let acquire = async { Ok(steps.run(connection::process_name(), args.ttl).await?) };
-        let mut run = match interruptions
+        let run = match interruptions
             .run_until_signal(cluster_wait_notice::with_outage_notices(
                 &client,
                 WaitNoticeDelay::Interactive,
@@ -128,14 +115,7 @@ pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), Cl
             Err(failure) => break Err(failure),
         };
         let supervisor = Supervisor::new(run.validity(), STOP_ON_SIGNAL, global);
-        let mut runner = JobRunner {
-            job: &job,
-            args: &args,
-            global,
-            wait_deadline,
-            run: &mut run,
-            supervisor: &supervisor,
-        };
+        let runner = JobRunner { job: &job, args: &args, global, run: &run, supervisor: &supervisor };
         let done = supervisor.supervise(&mut interruptions, Box::pin(runner.work(resolved_revision))).await;
         supervisor.release_lease(run.release()).await;
         match (done, supervisor.stop_reason()) {
@@ -165,16 +145,11 @@ pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), Cl
 /// has a newer event by the time the lock is acquired.
 async fn revision_to_resolve(args: &RunArgs, steps: &JobRunHandle) -> Result<Option<Revision>, CliError> {
     let Some((step, _)) = &args.resolve else { return Ok(None) };
-    Ok(steps
-        .last_events()
-        .await?
-        .into_iter()
-        .find(|record| record.event.step() == step)
-        .map(|record| record.revision))
+    Ok(steps.steps().await?.iter().find(|task| task.name == *step).map(|task| task.revision))
 }
 
-fn failed(step: &str, reason: &str) -> CliError {
-    CliExitCode::Error.because(format!("the step {step} failed: {reason}. Run the job again to resume it"))
+fn log(text: &str) {
+    buffered_stdout::notice("sequor run", &sanitize(text));
 }
 
 /// Returns whether the run failed only because this runner lost its lock.
@@ -190,33 +165,34 @@ struct JobRunner<'a> {
     job: &'a Job,
     args: &'a RunArgs,
     global: &'a GlobalArgs,
-    /// Until when the runner may wait for the end of a grace period.
-    wait_deadline: Option<Instant>,
-    run: &'a mut JobStepRunner,
+    run: &'a JobStepRunner,
     supervisor: &'a Supervisor,
 }
 
 impl JobRunner<'_> {
     /// Runs the job. `resolved_revision` is the revision of the last event of the step that `--resolve` names, as read
     /// before waiting for the lock.
-    async fn work(&mut self, resolved_revision: Option<Revision>) -> Result<(), CliError> {
+    async fn work(&self, resolved_revision: Option<Revision>) -> Result<(), CliError> {
         let args = self.args;
+        let mut tasks = self.run.handle().steps().await?;
+        let find = |step: &str| tasks.iter().find(|task| task.name == step);
         match &args.resolve {
-            Some((step, _)) if self.run.initial_revision(step) != resolved_revision => {
+            Some((step, _)) if find(step).map(|task| task.revision) != resolved_revision => {
                 return Err(CliExitCode::Precondition.because(format!(
                     "nothing was done: another runner continued the step {step} while this one was waiting. Check \
                      with `sequor run status` whether it still needs --resolve"
                 )));
             }
-            _ => self.reject_if_complete(args).await?,
+            _ => self.reject_if_complete(&tasks).await?,
         }
-        if let Some((step, was_done)) = &args.resolve {
-            self.apply_resolution(step, *was_done, args.result.as_deref()).await?;
+        if let Some((step, resolution)) = &args.resolve {
+            self.apply_resolution(step, find(step), *resolution).await?;
+            tasks = self.run.handle().steps().await?;
         }
+
         let job = self.job;
-        if let Some(removed) =
-            self.run.started_steps().into_iter().find(|name| job.steps.iter().all(|step| step.name != **name))
-        {
+        tasks.retain(|task| !matches!(task.state, TaskState::Failed(_)));
+        if let Some(removed) = tasks.iter().map(|task| &task.name).find(|name| !job.has_step(name)) {
             return Err(CliExitCode::Precondition.because(format!(
                 "this run has started the step {removed}, which is no longer in the job file. If the step was \
                  renamed, restore its old name, so that it does not run twice. If the step was removed on purpose, \
@@ -224,7 +200,7 @@ impl JobRunner<'_> {
             )));
         }
         for step in &job.steps {
-            if let StepState::Done { .. } = self.run.state(&step.name) {
+            if is_done(&tasks, step) {
                 print_line(&format!("{}  already done", step.name))?;
                 continue;
             }
@@ -233,15 +209,15 @@ impl JobRunner<'_> {
                     CliExitCode::Precondition.because("this run was cancelled; run it again to resume")
                 );
             }
-            self.run_with_retries(step).await?;
+            self.run_step(step).await?;
         }
         Ok(self.run.complete(job.commands(|_| true).as_bytes()).await?)
     }
 
     /// Fails if the run is already complete and the user probably meant to start a different run.
-    async fn reject_if_complete(&self, args: &RunArgs) -> Result<(), CliError> {
-        let (job, run) = (self.job, &*self.run);
-        let is_done = |step: &Step| matches!(run.state(&step.name), StepState::Done { .. });
+    async fn reject_if_complete(&self, tasks: &[TaskSummary]) -> Result<(), CliError> {
+        let Self { job, args, run, .. } = self;
+        let is_done = |step: &Step| is_done(tasks, step);
         if args.id.is_none() && job.steps.iter().all(is_done) {
             return Err(CliExitCode::Precondition.because(format!(
                 "nothing was done: run {DEFAULT_RUN_ID} of {} is complete, and no run id was given. Pass `--id`, \
@@ -262,65 +238,93 @@ impl JobRunner<'_> {
 
     /// Records the resolution given with `--resolve`.
     async fn apply_resolution(
-        &mut self,
+        &self,
         step: &str,
-        was_done: bool,
-        result: Option<&Path>,
+        task: Option<&TaskSummary>,
+        resolution: ResolutionArg,
     ) -> Result<(), CliError> {
         // Accept the resolution only for a step that still needs one, so that repeating the same command line does not
         // execute the step twice.
-        let is_unresolved = match self.run.state(step) {
-            StepState::Pending => false,
-            StepState::Started { .. } | StepState::Unknown { .. } => true,
-            StepState::Done { truncated_bytes: 1.., .. } if self.job.is_needed(step) => true,
-            StepState::Done { .. } => !was_done && self.job.steps.iter().all(|known| known.name != step),
+        let is_needed = self.job.is_needed(step);
+        let is_unresolved = match self.run.handle().result(step).await? {
+            None => task.is_some(),
+            Some(result) if is_needed => !result.is_complete,
+            Some(_) => resolution == ResolutionArg::Again && !self.job.has_step(step),
         };
-        match (is_unresolved, was_done) {
-            (true, true) => {
-                let result = match result {
-                    Some(path) => fs::read(path).context(|| format!("cannot read {}", path.display()))?,
-                    None if self.job.is_needed(step) => {
-                        return Err(CliExitCode::Precondition.because(format!(
-                            "another step needs the result of {step}: pass `--result FILE` with the output of {step}"
-                        )));
-                    }
-                    None => Vec::new(),
-                };
-                Ok(self.run.finish_step(step, result).await?)
-            }
-            (true, false) => Ok(self
-                .run
-                .record(StepEvent::Reset { step: step.to_owned(), source: connection::process_name() })
-                .await?),
-            _ => Err(CliExitCode::Precondition.because(format!(
+        if !is_unresolved {
+            return Err(CliExitCode::Precondition.because(format!(
                 "nothing was done: the step {step} was not started, or is already done. Omit --resolve"
+            )));
+        }
+        if is_needed && resolution == ResolutionArg::Done && self.args.result.is_none() {
+            return Err(CliExitCode::Precondition.because(format!(
+                "another step needs the result of {step}: pass `--result FILE` with the output of {step}"
+            )));
+        }
+
+        Ok(self.run.resolve(step, resolution.resolution(self.args.result.as_deref())?).await?)
+    }
+
+    /// Runs a step until it is done or may not run again.
+    async fn run_step(&self, step: &Step) -> Result<(), CliError> {
+        let name = &step.name;
+        let retry = step.retry_options()?;
+        let mut attempt = self.run.attempt(name, retry.policy())?;
+        let timeout = step.timeout.into_iter().chain(self.args.supervision.timeout).min();
+        let stored_bytes_max = if self.job.is_needed(name) { CHUNKED_VALUE_BYTES_MAX } else { TAIL_BYTES };
+        let executor = TaskExecutor {
+            name,
+            log,
+            command: step.command.iter().map(Into::into).collect(),
+            retry: &retry,
+            supervision: CommandArgs {
+                timeout: timeout.or(Some(DEFAULT_STEP_TIMEOUT)),
+                leave_running: step.leave_running || self.args.supervision.leave_running,
+            },
+            output: OutputMode::Captured(stored_bytes_max),
+            environment: vec![
+                enclosing_variable(&call_name(self.job, self.args)),
+                ("SEQUOR_STEP", name.clone()),
+                ("SEQUOR_STEP_TOKEN", attempt.token().to_string()),
+            ],
+            input_files: self.needed_results(step).await?,
+            cancellation: None,
+            supervisor: self.supervisor,
+        };
+
+        let started_at = Instant::now();
+        match executor.execute(&mut attempt, &mut self.supervisor.reserve_slot()?).await? {
+            TaskEnd::Succeeded(_) => print_line(&format!("{name}  done in {}", time(started_at.elapsed()))),
+            TaskEnd::FoundDone(output) if output.finished_earlier_ms.is_some() => {
+                print_line(&format!("{name}  already done"))
+            }
+            TaskEnd::FoundDone(_) => print_line(&format!("{name}  done according to its check")),
+            TaskEnd::Stopped => Err(self.supervisor.failure()),
+            _ if self.supervisor.stop_reason().is_some() => Err(self.supervisor.failure()),
+            TaskEnd::Failed(failure) => Err(CliExitCode::Error.because(format!(
+                "the step {name} failed: {}. Run the job again to resume it",
+                failure.reason
             ))),
+            TaskEnd::Unknown(outcome, _) => Err(self.unknown_outcome(name, *outcome)),
         }
     }
 
-    /// Records a step as done, even if its result is too large for the steps that need it.
-    async fn record_done(&mut self, step: &Step, mut captured: OutputTail) -> Result<(), CliError> {
-        if captured.dropped > 0 {
-            captured.truncate_front(UNUSED_RESULT_BYTES_MAX);
-        }
-        let OutputTail { bytes: kept, dropped: rest, .. } = captured;
-        Ok(self
-            .run
-            .record(StepEvent::Done { step: step.name.clone(), result: kept.into(), truncated_bytes: rest })
-            .await?)
-    }
-
-    /// Rejects a step that needs a result that was truncated.
-    fn reject_truncated_inputs(&self, step: &Step) -> Result<(), CliError> {
+    /// Returns the results that a step needs, each with its environment variable. Fails if one is incomplete.
+    async fn needed_results(&self, step: &Step) -> Result<Vec<(String, Bytes)>, CliError> {
+        let mut results = Vec::new();
         for need in &step.needs {
-            let StepState::Done { result, truncated_bytes: rest @ 1.. } = self.run.state(need) else {
+            let result = self.run.handle().result(need).await?.unwrap_or_default();
+            if result.is_complete {
+                results.push((result_env_var(need), result.bytes));
                 continue;
-            };
-            let cause = match result.len() as u64 + rest {
+            }
+
+            let cause = match result.bytes.len() as u64 + result.truncated_bytes {
                 bytes if bytes > CHUNKED_VALUE_BYTES_MAX as u64 => format!(
                     "it has {bytes} bytes, and the limit is {CHUNKED_VALUE_BYTES_MAX}. Make the step write a file \
                      and print its name"
                 ),
+                _ if result.bytes.is_empty() => "it was purged, or exceeded a quota".to_owned(),
                 _ => "no step needed it when it ran".to_owned(),
             };
             return Err(CliExitCode::Error.because(format!(
@@ -330,208 +334,18 @@ impl JobRunner<'_> {
                 step.name
             )));
         }
-        Ok(())
+        Ok(results)
     }
 
     /// Returns the error for a step whose outcome is unknown, with the commands that resume the run.
-    fn unknown_outcome(&self, step: &Step, detail: &str) -> CliError {
-        let (name, args) = (&step.name, self.args);
-        let reason = match self.run.state(name) {
-            StepState::Unknown { reason, .. } => reason,
-            _ => "an earlier attempt failed".to_owned(),
-        };
-        let file = quote(args.file.as_deref().expect("clap requires FILE"));
-        let id = args.id.as_ref().map(|id| format!(" --id={}", quote_word(id))).unwrap_or_default();
-        let resolve =
-            format!("{} run {file}{id} --resolve {}", program_with_context(self.global), quote_word(name));
-        let result = if self.job.is_needed(name) { " --result FILE" } else { "" };
-        CliExitCode::Precondition.because(sanitize(&format!(
-            "the outcome of the step {name} is unknown: {reason}. {detail}Find out whether it took effect. If it did, \
-             run `{resolve}=done{result}`. If it did not, and none of its requests can still arrive, run \
-             `{resolve}=again`"
-        )))
-    }
-
-    /// Runs the check of a step, and records the step as done if the check says so. Returns whether it is done.
-    async fn check(&mut self, step: &Step) -> Result<bool, CliError> {
-        let mut slot = self.supervisor.reserve_slot()?;
-        let error = match self.run_command(&step.check, step, &mut slot).await? {
-            StepExit::Code(0, captured, _) => {
-                self.record_done(step, captured).await?;
-                return print_line(&format!("{}  done according to its check", step.name)).map(|()| true);
-            }
-            StepExit::Code(code, _, last_stderr_line) => match require_not_done(code, &last_stderr_line) {
-                Ok(()) => return Ok(false),
-                Err(failure) => failure,
-            },
-            StepExit::Killed(reason) | StepExit::NotStarted(reason) => reason,
-        };
-        Err(self.unknown_outcome(step, &format!("Its check failed: {error}. ")))
-    }
-
-    /// Follows the library's plan for the next attempt of a step. Returns `false` if the step turns out to be done.
-    async fn may_start(&mut self, step: &Step) -> Result<bool, CliError> {
-        for action in self.run.retry_plan(&step.name, step.retry_policy()).await? {
-            match action {
-                RetryStep::Check if self.check(step).await? => return Ok(false),
-                RetryStep::Check => {}
-                RetryStep::WaitUntil(end) => {
-                    let rest = end.into_std().saturating_duration_since(Instant::now());
-                    if !rest.is_zero() && self.wait_deadline.is_some_and(|deadline| deadline < end.into_std())
-                    {
-                        return Err(self.unknown_outcome(step, CHECKED_TOO_EARLY));
-                    }
-                    let text = format!(
-                        "the check of {} reports not done. Checking again in {}",
-                        step.name,
-                        time(rest)
-                    );
-                    buffered_stdout::notice("sequor run", &sanitize(&text));
-                    sleep_until(end).await;
-                }
-                RetryStep::Run => return Ok(true),
-            }
-        }
-        Err(self.unknown_outcome(step, ""))
-    }
-
-    /// Runs a step until it succeeds or its retries are exhausted.
-    async fn run_with_retries(&mut self, step: &Step) -> Result<(), CliError> {
-        let (name, mut delay) = (&step.name, step.backoff);
-        self.reject_truncated_inputs(step)?;
-        for retries_left in (0..=step.retries).rev() {
-            if !self.may_start(step).await? {
-                break;
-            }
-            let Some(reason) = self.attempt(step).await? else { break };
-            let is_unknown = self.run.state(name) != StepState::Pending;
-            if is_unknown && step.check.is_empty() {
-                return Err(self.unknown_outcome(step, ""));
-            }
-            // The step may have taken effect although it failed, for example if only its response was lost.
-            if is_unknown && self.check(step).await? {
-                break;
-            }
-            if retries_left == 0 {
-                return Err(if is_unknown {
-                    self.unknown_outcome(step, CHECKED_TOO_EARLY)
-                } else {
-                    failed(name, &reason)
-                });
-            }
-            buffered_stdout::notice(
-                "sequor run",
-                &format!("{name} failed ({reason}); retrying in {}", time(delay)),
-            );
-            sleep(delay).await;
-            delay = delay.saturating_mul(2).min(Duration::from_secs(3600));
-        }
-        Ok(())
-    }
-
-    /// Runs a step once, and records its outcome. Returns the reason if it failed.
-    async fn attempt(&mut self, step: &Step) -> Result<Option<String>, CliError> {
-        let (name, started_at, mut slot) = (&step.name, Instant::now(), self.supervisor.reserve_slot()?);
-        self.run.start_step(name).await?;
-        if self.supervisor.stop_reason().is_some() {
-            // Record that the step never started. Otherwise its outcome would be unknown.
-            let reason = "its runner stopped before starting it".to_owned();
-            self.run.record(StepEvent::Failed { step: name.clone(), reason }).await?;
-            return Err(self.supervisor.failure());
-        }
-        let (reason, is_declared_safe) = match self.run_command(&step.command, step, &mut slot).await? {
-            StepExit::Code(0, captured, _) => {
-                self.record_done(step, captured).await?;
-                return print_line(&format!("{name}  done in {}", time(started_at.elapsed()))).map(|()| None);
-            }
-            StepExit::Code(code, captured, line) => {
-                let line = if line.is_empty() { last_line(&captured.bytes) } else { line };
-                let line = if line.is_empty() { line } else { format!(", last output: {line}") };
-                (
-                    format!("exit code {code}{line}"),
-                    step.retry_on.as_ref().is_some_and(|safe| safe.lists(code)),
-                )
-            }
-            StepExit::NotStarted(reason) => (reason, true),
-            StepExit::Killed(reason) => (reason, false),
-        };
-        self.run
-            .fail_step(name, reason.clone(), step.retry_policy().is_safe_failure(is_declared_safe))
-            .await?;
-        Ok(Some(reason))
-    }
-
-    /// Returns the shorter of the step's own timeout and `--timeout`.
-    fn timeout(&self, step: &Step) -> Duration {
-        step.timeout.into_iter().chain(self.args.supervision.timeout).min().unwrap_or(DEFAULT_STEP_TIMEOUT)
-    }
-
-    /// Writes the results that a step needs to a private temporary directory. Returns the command and the directory.
-    fn prepare(&self, argv: &[String], step: &Step) -> Result<(SupervisedCommand, TempDir), CliError> {
-        let own = Permissions::from_mode(0o700);
-        let dir = tempfile::Builder::new().prefix("sequor-run-").permissions(own).tempdir();
-        let cannot = || "cannot write the results to a temporary directory: check TMPDIR".to_owned();
-        let dir = dir.context(cannot)?;
-        let mut command = enclose(SupervisedCommand::new(argv), &call_name(self.job, self.args))
-            .unattended()
-            .with_timeout(Some(self.timeout(step)))
-            .leave_running(step.leave_running || self.args.supervision.leave_running)
-            .stdout(Stdio::piped());
-        command =
-            command.env("SEQUOR_STEP", &step.name).env("SEQUOR_STEP_TOKEN", self.run.token().to_string());
-        for need in &step.needs {
-            if let StepState::Done { result, .. } = self.run.state(need) {
-                let file = dir.path().join(result_env_var(need));
-                fs::write(&file, result).context(cannot)?;
-                command = command.env(result_env_var(need), file);
-            }
-        }
-        // On a terminal, pass stderr through so that colors and progress bars work. A check's is part of its answer.
-        Ok((command.pipe_stderr(argv == step.check || !stderr().is_terminal()), dir))
-    }
-
-    /// Runs the command or the check of a step, and captures its stdout.
-    async fn run_command(
-        &self,
-        argv: &[String],
-        step: &Step,
-        slot: &mut CommandSlot,
-    ) -> Result<StepExit, CliError> {
-        // A script can also exit with the codes of a missing program, after it has taken effect.
-        let is_missing = !is_executable(argv[0].as_ref());
-        let started = self.prepare(argv, step).and_then(|(command, dir)| Ok((slot.start(command)?, dir)));
-        let (mut outputs, _folder) = match started {
-            Ok(started) => started,
-            Err(error) if self.supervisor.stop_reason().is_some() => return Err(error),
-            Err(error) => return Ok(StepExit::NotStarted(error.to_string())),
-        };
-        let stdout = outputs.stdout.take().expect("stdout is piped");
-        let stderr_tail = supervisor::OutputForwarder::start(outputs);
-        let max_bytes =
-            if self.job.is_needed(&step.name) { CHUNKED_VALUE_BYTES_MAX } else { UNUSED_RESULT_BYTES_MAX };
-        let mut captured = OutputTail::new(max_bytes);
-        let ended = captured.read_to_end(stdout, slot).await;
-        // Waiting for the last line also forwards the remainder of the command's stderr.
-        let line = stderr_tail.last_line().await;
-        let CommandExit::Code(code) = ended? else {
-            return Ok(StepExit::Killed(format!("it timed out after {}", time(self.timeout(step)))));
-        };
-        Ok(match signal_from_exit_code(code) {
-            None if is_missing && matches!(code, 126 | 127) => {
-                StepExit::NotStarted(format!("cannot start {}", argv[0]))
-            }
-            Some(signal) => StepExit::Killed(format!("it was killed by signal {signal}")),
-            None => StepExit::Code(code, captured, line),
-        })
+    fn unknown_outcome(&self, step: &str, mut outcome: UnknownOutcome) -> CliError {
+        let file = quote(self.args.file.as_deref().expect("clap requires FILE"));
+        let id = self.args.id.as_ref().map(|id| format!(" --id={}", quote_word(id))).unwrap_or_default();
+        outcome.resolve_arguments = format!("run {file}{id} --resolve {}=", quote_word(step));
+        CliExitCode::Precondition.because(sanitize(&outcome.describe(&program_with_context(self.global))))
     }
 }
 
-/// How the command of a step ended.
-enum StepExit {
-    /// The command exited with this code, this output, and this last line on stderr.
-    Code(u8, OutputTail, String),
-    /// The command could not be started for this reason.
-    NotStarted(String),
-    /// The command was killed for this reason, so its progress is unknown.
-    Killed(String),
+fn is_done(tasks: &[TaskSummary], step: &Step) -> bool {
+    tasks.iter().any(|task| task.name == step.name && task.state == TaskState::Done)
 }

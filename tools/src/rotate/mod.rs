@@ -41,7 +41,10 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::Client;
-use sequor_jobs::{JobRunHandle, JobStepRunner, RetryPolicy, StepEvent, StepState, purge_runs, step_state};
+use sequor_jobs::{
+    JobRunHandle, JobStepRunner, RetryPolicy, TaskAction, TaskAttempt, TaskResult, TaskState, WorkOutcome,
+    purge_runs,
+};
 use tokio::task::spawn_blocking;
 
 use self::{
@@ -130,14 +133,13 @@ pub(crate) async fn run(args: RotateArgs, global: &GlobalArgs) -> Result<(), Cli
     let client = connection::connect(global).await?;
     let mut interruptions = ShutdownSignalListener::listen()?;
     let rotated_path = interruptions.run_until_signal(acquire_run(&args, &client)).await;
-    let Ok(Some((mut run, id))) = rotated_path else {
+    let Ok(Some((run, id))) = rotated_path else {
         client.close_without_flush().await;
         return rotated_path.map(drop);
     };
     let supervisor = Supervisor::new(run.validity(), STOP_ON_SIGNAL, global);
-    let mut rotation =
-        LogRotator { args: &args, client: &client, id: &id, run: &mut run, supervisor: &supervisor };
-    let done = supervisor.supervise(&mut interruptions, rotation.work()).await;
+    let rotation = LogRotator { args: &args, client: &client, id: &id, run: &run, supervisor: &supervisor };
+    let done = supervisor.supervise(&mut interruptions, Box::pin(rotation.work())).await;
     if supervisor.release_lease(run.release()).await {
         client.close_without_flush().await;
     }
@@ -189,14 +191,14 @@ async fn acquire_run(
 
 /// Returns whether the rotation is already done for this period. Fails if it was done with different logs.
 async fn was_done(args: &RotateArgs, steps: &JobRunHandle, id: &str) -> Result<bool, CliError> {
-    let events = steps.events().await?;
-    let StepState::Done { .. } = step_state(events.iter().map(|record| &record.event), FINAL_STEP) else {
+    let tasks = steps.steps().await?;
+    if !tasks.iter().any(|task| task.name == FINAL_STEP && task.state == TaskState::Done) {
         return Ok(false);
-    };
+    }
     // Detect whether this period was rotated with a different set of logs. A program may create a new log file at each
     // start, possibly behind a symlink. That does not count as a different set if the previous file is gone, or is also
     // listed.
-    let done: BTreeSet<_> = events.iter().map(|record| record.event.step()).collect();
+    let done: BTreeSet<_> = tasks.iter().map(|task| &*task.name).collect();
     let named: BTreeSet<_> = args.files.iter().map(|path| path_text(&resolve_path(path))).collect();
     let is_new = |path: &PathBuf| !path.is_symlink() && !done.contains(&*path_text(&resolve_path(path)));
     let is_omitted =
@@ -223,12 +225,12 @@ struct LogRotator<'a> {
     args: &'a RotateArgs,
     client: &'a Client,
     id: &'a str,
-    run: &'a mut JobStepRunner,
+    run: &'a JobStepRunner,
     supervisor: &'a Supervisor,
 }
 
 impl LogRotator<'_> {
-    async fn work(&mut self) -> Result<(), CliError> {
+    async fn work(&self) -> Result<(), CliError> {
         let (args, client) = (self.args, self.client);
         if was_done(args, self.run.handle(), self.id).await? {
             return Ok(());
@@ -243,14 +245,18 @@ impl LogRotator<'_> {
             |path: &Path| LogFile(path).is_rotated_from(&files) || LogFile(path).is_rotated_from(&earlier);
         let mut logs: BTreeSet<_> = files.iter().filter(|path| !is_old(path)).collect();
         let mut any_log_exists = !rotated.is_empty();
+        let started: BTreeSet<_> =
+            self.run.handle().steps().await?.into_iter().map(|task| task.name).collect();
         for path in &logs {
-            any_log_exists |= path.exists() || self.run.state(&path_text(path)) != StepState::Pending;
+            let has_started = started.contains(&path_text(path));
+            any_log_exists |= path.exists() || has_started;
             rotated.extend(
-                self.rotate_step(path).await?.then(|| LogFile(path).rotated_path(period_of(self.id))),
+                self.rotate_step(path, has_started)
+                    .await?
+                    .then(|| LogFile(path).rotated_path(period_of(self.id))),
             );
         }
-        let has_command_run = matches!(self.run.state(COMMAND_STEP), StepState::Done { .. });
-        if !args.command.is_empty() && !rotated.is_empty() && !has_command_run {
+        if !args.command.is_empty() && !rotated.is_empty() {
             self.run_command(&rotated).await?;
         }
         // The program has now reopened its logs, so the unfinished runs of past periods can be cancelled.
@@ -261,41 +267,50 @@ impl LogRotator<'_> {
         self.prune_and_compress(logs).await?;
         // If no log exists, the paths may be wrong, so leave the period incomplete.
         if any_log_exists {
-            self.run.finish_step(FINAL_STEP, "").await?;
+            if let Some(mut attempt) = self.start_step(FINAL_STEP).await? {
+                attempt.report_work(WorkOutcome::Done(TaskResult::Absent)).await?;
+            }
             self.run.complete(&log_directories(args)).await?;
             purge_runs(client, &job_name(args), RUNS_KEPT).await?;
         }
         Ok(())
     }
 
+    /// Records the start of a step, unless it is done. Every step of a rotation is safe to repeat.
+    async fn start_step(&self, step: &str) -> Result<Option<TaskAttempt>, CliError> {
+        let mut policy = RetryPolicy::default();
+        policy.retries_any = true;
+        let mut attempt = self.run.attempt(step, policy)?;
+        Ok((attempt.next_action().await? == TaskAction::Work).then_some(attempt))
+    }
+
     /// Runs the step that rotates one log, unless it is done. Returns false if there was nothing to rotate.
-    async fn rotate_step(&mut self, path: &Path) -> Result<bool, CliError> {
-        let (step, period) = (path_text(path), period_of(self.id).to_owned());
+    async fn rotate_step(&self, path: &Path, has_started: bool) -> Result<bool, CliError> {
+        let step = path_text(path);
+        let period = period_of(self.id).to_owned();
         let rotated_path = LogFile(path).rotated_path(&period);
-        match self.run.state(&step) {
-            StepState::Done { result, .. } => return Ok(!result.is_empty()),
-            StepState::Pending if !path.exists() => {
-                return buffered_stdout::print_best_effort(
-                    &(sanitize(&format!("{step}  does not exist")) + "\n"),
-                )
-                .map(|()| false);
+        // Once the start of this step is recorded, a file with the rotated name can only come from an earlier attempt
+        // that was killed.
+        if !has_started {
+            if !path.exists() {
+                buffered_stdout::print_best_effort(&(sanitize(&format!("{step}  does not exist")) + "\n"))?;
+                return Ok(false);
             }
-            StepState::Pending => {
-                let period = period.clone();
-                if self.run_file_op("inspect", path, move |log| log.has_rotated_file(&period)).await? {
-                    return Err(CliExitCode::Error.because(format!(
-                        "cannot rotate the log file: {} or its .gz already exists, and this rotation did not create \
-                         it. Move that file away, or let the program that created it rotate this log for the rest of \
-                         the period",
-                        rotated_path.display()
-                    )));
-                }
-                // Once the start of this step is recorded, a file with the rotated name can only come from an earlier
-                // attempt that was killed.
-                self.run.start_step(&step).await?;
+            let period = period.clone();
+            if self.run_file_op("inspect", path, move |log| log.has_rotated_file(&period)).await? {
+                return Err(CliExitCode::Error.because(format!(
+                    "cannot rotate the log file: {} or its .gz already exists, and this rotation did not create \
+                     it. Move that file away, or let the program that created it rotate this log for the rest of \
+                     the period",
+                    rotated_path.display()
+                )));
             }
-            StepState::Started { .. } | StepState::Unknown { .. } => {}
         }
+
+        let Some(mut attempt) = self.start_step(&step).await? else {
+            let result = self.run.handle().result(&step).await?.unwrap_or_default();
+            return Ok(!result.bytes.is_empty() || !result.is_complete);
+        };
         let rotated = self.rotate(path, &period).await?;
         let (outcome, result) = match rotated {
             RotateOutcome::Rotated => {
@@ -305,7 +320,7 @@ impl LogRotator<'_> {
             RotateOutcome::Absent => ("does not exist".to_owned(), Vec::new()),
             RotateOutcome::NotAFile => ("is not a regular file; skipped".to_owned(), Vec::new()),
         };
-        self.run.finish_step(&step, result).await?;
+        attempt.report_work(WorkOutcome::Done(TaskResult::Value(result.into()))).await?;
         buffered_stdout::print_best_effort(&(sanitize(&format!("{step}  {outcome}")) + "\n"))?;
         Ok(rotated == RotateOutcome::Rotated)
     }
@@ -321,19 +336,19 @@ impl LogRotator<'_> {
 
     /// Runs the post-rotation command. An interrupted command runs again, because skipping it would leave the program
     /// writing to its old log.
-    async fn run_command(&mut self, rotated: &[PathBuf]) -> Result<(), CliError> {
+    async fn run_command(&self, rotated: &[PathBuf]) -> Result<(), CliError> {
         let mut slot = self.supervisor.reserve_slot()?;
-        let policy = RetryPolicy { has_check: false, retries_any: true, grace: Duration::ZERO };
-        self.run.retry_plan(COMMAND_STEP, policy).await?;
-        self.run.start_step(COMMAND_STEP).await?;
+        let Some(mut attempt) = self.start_step(COMMAND_STEP).await? else { return Ok(()) };
         let names: Vec<_> = rotated.iter().map(|path| path.as_os_str().as_bytes()).collect();
         let command = self.args.supervision.command(&self.args.command).unattended();
-        let reason =
-            match slot.run(command.env("SEQUOR_ROTATED", OsStr::from_bytes(&names.join(&b'\n')))).await? {
-                0 => return Ok(self.run.finish_step(COMMAND_STEP, "").await?),
-                code => format!("exit code {code}"),
-            };
-        self.run.record(StepEvent::Failed { step: COMMAND_STEP.to_owned(), reason: reason.clone() }).await?;
+        let reason = match slot
+            .run(command.env("SEQUOR_ROTATED", OsStr::from_bytes(&names.join(&b'\n'))))
+            .await?
+        {
+            0 => return Ok(attempt.report_work(WorkOutcome::Done(TaskResult::Absent)).await.map(drop)?),
+            code => format!("exit code {code}"),
+        };
+        attempt.report_work(WorkOutcome::Failed { reason: reason.clone(), is_declared_safe: true }).await?;
         Err(CliExitCode::Error.because(format!(
             "the logs were rotated, but the post-rotation command failed: {reason}. The next run retries the command"
         )))

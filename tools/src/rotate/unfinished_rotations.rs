@@ -5,7 +5,6 @@
 //! run the command.
 
 use std::{
-    collections::BTreeSet,
     ffi::OsString,
     os::unix::ffi::OsStringExt as _,
     path::{Path, PathBuf},
@@ -13,7 +12,7 @@ use std::{
 
 use sequor_cli_common::exit_codes::CliError;
 use sequor_client::Client;
-use sequor_jobs::{JobRunHandle, JobRunState, StepState, runs, step_state};
+use sequor_jobs::{JobRunHandle, JobRunState, runs};
 
 use super::{
     file_operations::{LogFile, RotateOutcome},
@@ -56,7 +55,7 @@ impl UnfinishedRotations {
                     .extend(files_awaiting_command(&steps, period_of(&run.id), &finish).await?);
                 backlog.unfinished.push(steps);
             } else if let JobRunState::Complete { steps, .. } = run.state {
-                backlog.logs.extend(steps.into_iter().filter_map(|(step, _)| log_of_step(&step)));
+                backlog.logs.extend(steps.into_iter().filter_map(|step| log_of_step(&step)));
             }
         }
         Ok(backlog)
@@ -69,25 +68,24 @@ async fn files_awaiting_command(
     period: &str,
     finish: impl AsyncFn(&Path, &str) -> Result<RotateOutcome, CliError>,
 ) -> Result<Vec<PathBuf>, CliError> {
-    let (events, mut files) = (steps.events().await?, Vec::new());
-    let state = |step: &str| step_state(events.iter().map(|record| &record.event), step);
-    if matches!(state(COMMAND_STEP), StepState::Done { .. }) {
+    let mut files = Vec::new();
+    if steps.result(COMMAND_STEP).await?.is_some() {
         return Ok(files);
     }
-    for step in events.iter().map(|record| record.event.step()).collect::<BTreeSet<_>>() {
-        let Some(path) = log_of_step(step) else { continue };
-        match state(step) {
-            StepState::Done { result, .. } if !result.is_empty() => {
-                files.push(OsString::from_vec(result.into()).into());
-            }
+
+    for step in steps.steps().await? {
+        let Some(path) = log_of_step(&step.name) else { continue };
+        match steps.result(&step.name).await? {
+            Some(result) if result.is_complete && result.bytes.is_empty() => {}
+            Some(result) if result.is_complete => files.push(OsString::from_vec(result.bytes.into()).into()),
+            Some(_) => files.push(LogFile(&path).rotated_path(period)),
             // The run was killed halfway.
-            StepState::Started { .. } | StepState::Unknown { .. } => {
+            None => {
                 let rotated_path = LogFile(&path).rotated_path(period);
                 if rotated_path.exists() && finish(&path, period).await? == RotateOutcome::Rotated {
                     files.push(rotated_path);
                 }
             }
-            StepState::Done { .. } | StepState::Pending => {}
         }
     }
     Ok(files)

@@ -100,6 +100,8 @@ struct SupervisorShared {
     context: Option<PathBuf>,
     state: Mutex<SupervisorState>,
     changed: Notify,
+    /// Wakes the callers of [`Supervisor::stopping`].
+    stopping: Notify,
 }
 
 #[derive(Debug)]
@@ -150,6 +152,7 @@ impl Supervisor {
             context,
             state: Mutex::new(state),
             changed: Notify::new(),
+            stopping: Notify::new(),
         }))
     }
 
@@ -218,6 +221,20 @@ impl Supervisor {
     /// Returns why the supervisor is stopping, if it is.
     pub(crate) fn stop_reason(&self) -> Option<SupervisorStopReason> {
         self.state().core.stop_reason()
+    }
+
+    /// Waits until the supervisor is stopping.
+    pub(crate) async fn stopping(&self) {
+        let stopping = self.0.stopping.notified();
+        if self.stop_reason().is_none() {
+            stopping.await;
+        }
+    }
+
+    /// Returns whether a signal to stop was forwarded to the commands.
+    pub(crate) fn has_forwarded_signal(&self) -> bool {
+        self.0.config.on_signal == SignalPolicy::Forward
+            && matches!(self.stop_reason(), Some(SupervisorStopReason::Signal(_)))
     }
 
     /// Returns the supervisor's stop reason as an error.
@@ -291,6 +308,9 @@ impl Supervisor {
         state.core.tick(now);
         while let Some(action) = state.core.poll_action() {
             self.execute(&mut state, action);
+        }
+        if state.core.stop_reason().is_some() {
+            self.0.stopping.notify_waiters();
         }
         result
     }

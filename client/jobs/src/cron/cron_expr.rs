@@ -38,6 +38,7 @@ const LOOK_BACK_MS: i64 = SEARCH_DAYS_MAX as i64 * 24 * 60 * MINUTE_MS;
 
 /// An invalid cron expression or time zone.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum CronExprError {
     /// The expression does not have exactly five fields.
     #[error(

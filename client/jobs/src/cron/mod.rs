@@ -1,4 +1,4 @@
-//! Distributed cron: commands that run once per fire time. `key_layout.rs` describes the key layout.
+//! Distributed cron: commands that run once per fire time. `keys.rs` describes the key layout.
 //!
 //! A single transaction advances the next fire time and creates the run for the elapsed one. So a fire time is never
 //! lost or duplicated, whichever worker is the scheduler. Each run then gets exactly one outcome.
@@ -13,47 +13,51 @@
 //! until a user resumes it.
 
 mod cron_expr;
-mod key_layout;
+mod history;
+pub(crate) mod keys;
+mod listing;
+mod rejections;
 mod schedule_definition;
 mod schedule_status;
 mod scheduled_run;
 mod scheduler;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use sequor_client::{
     CallError, Client, Compare, CompareOp, KeyRange, KeyValue, Kv, KvError, Lease, LockError, Op, RangeQuery,
     Transaction, WatchRequest, Watcher,
     protocol::{Revision, SessionPurpose, limits::NAME_BYTES_MAX},
-    reserved_keys::{is_valid_name, reserved_prefix},
+    stored::{DecodeError, StoredValue, is_valid_name},
 };
 use thiserror::Error;
-use tokio::time::sleep;
 
-use self::key_layout::{
-    active_key, decode, encode, key, next_fire_time_key, parse_fire_time, run_key, runs_prefix,
-    schedule_keys, unchanged,
+use self::keys::{
+    CANCELLATION, CLAIM, DEFINITION, HISTORY, LAST_FAILURE, LAST_SUCCESS, NAMESPACE, NEXT_FIRE_TIME,
+    PENDING_RUN, REJECTION, TASKS, active_key, keys_of, none_exists, unchanged,
 };
 pub use self::{
     cron_expr::{CronExpr, CronExprError},
-    schedule_definition::{
-        InterruptedRunPolicy, MissedRunPolicy, OverlappingRunPolicy, PauseReason, Schedule,
-        ScheduleHistoryEntry, ScheduledRunOutcome,
-    },
+    history::{ScheduleHistoryEntry, ScheduledRunOutcome, SkipReason},
+    listing::Listing,
+    rejections::DeclinedRunNotice,
+    schedule_definition::{MissedRunPolicy, OverlappingRunPolicy, PauseReason, Schedule},
     schedule_status::{ScheduleHealth, ScheduleStatus},
-    scheduled_run::{DeclinedRunNotice, ScheduledRun},
+    scheduled_run::ScheduledRun,
     scheduler::SchedulerTickResult,
 };
+pub(crate) use self::{history::HistoryRecord, rejections::RejectionRecord, scheduled_run::PendingRunRecord};
+use crate::{
+    TaskUpdateError, UnsafeRetries,
+    stored_types::{Timestamp, parse_key},
+};
 
-/// Maximum size of a command and its arguments, in bytes.
+/// Maximum size of a command, its check and their arguments, in bytes.
 const COMMAND_BYTES_MAX: usize = 64 << 10;
-/// How long to wait for the scheduler to handle elapsed fire times.
-const SCHEDULER_TIMEOUT: Duration = Duration::from_secs(40);
-/// The polling interval while waiting for the scheduler.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// An error from an operation on schedules.
 #[derive(Clone, Debug, Error)]
+#[non_exhaustive]
 pub enum ScheduleError {
     /// The name is empty, too long, or contains control characters.
     #[error("a schedule name must have 1 to {NAME_BYTES_MAX} bytes and no control characters")]
@@ -61,7 +65,7 @@ pub enum ScheduleError {
     /// The command is empty.
     #[error("the schedule has no command: specify a program and its arguments")]
     NoCommand,
-    /// The command and its arguments exceed 64 KiB.
+    /// The command, its check and their arguments exceed 64 KiB.
     #[error("the command exceeds the limit of {COMMAND_BYTES_MAX} bytes")]
     TooLong,
     /// No schedule has this name.
@@ -81,13 +85,15 @@ pub enum ScheduleError {
         /// The worker that executes the run.
         worker: String,
     },
-    /// Timed out waiting for the scheduler to handle the elapsed fire times, which must happen before the schedule can
-    /// change.
-    #[error(
-        "schedule {0} cannot be changed until the scheduler has handled its elapsed fire times, and the worker that \
-         holds the scheduler lock is not responding. Try again in a minute"
-    )]
-    SchedulerTimeout(String),
+    /// A run cannot run again, because the schedule with this name is paused.
+    #[error("nothing was changed: schedule {0} is paused. Run `sequor cron resume {0}` first")]
+    Paused(String),
+    /// The task of a run could not be resolved.
+    #[error(transparent)]
+    Task(#[from] TaskUpdateError),
+    /// The retry options are inconsistent.
+    #[error(transparent)]
+    Retries(#[from] UnsafeRetries),
     /// The cron expression or the time zone is invalid.
     #[error(transparent)]
     CronExpr(#[from] CronExprError),
@@ -99,27 +105,34 @@ pub enum ScheduleError {
     Kv(#[from] KvError),
 }
 
+impl From<DecodeError> for ScheduleError {
+    fn from(error: DecodeError) -> Self {
+        Self::Kv(error.into())
+    }
+}
+
 /// A handle to the cron schedules of a cluster. Each fire time of a schedule gets exactly one outcome.
 ///
-/// `sequor cron run` is the standard worker. A custom worker follows the same pattern:
+/// `sequor cron run` is the standard worker. This one handles schedules without checks and retries:
 ///
 /// ```no_run
 /// use std::time::Duration;
 /// use sequor_client::Client;
-/// use sequor_jobs::{ScheduledRunOutcome, ScheduleClient};
+/// use sequor_jobs::{ScheduleClient, TaskAction, TaskResult, WorkOutcome};
 ///
-/// # fn run(command: &[String]) -> i32 { 0 }
+/// # fn run(command: &[String]) -> WorkOutcome { WorkOutcome::Done(TaskResult::Absent) }
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let schedules = ScheduleClient::new(&client);
 /// let lease = schedules.lease(Duration::from_secs(30)).await?;
 /// let lock = schedules.scheduler_lock().acquire().await?; // one worker is the scheduler
 /// schedules.tick(&lock, client.time_ms().await?).await?;
-/// for pending in schedules.next_runs().await? {
+/// for pending in schedules.next_runs().await?.items {
 ///     if let Some(claimed) = schedules.claim(&pending, "me", &lease).await? {
-///         let code = run(&claimed.schedule.command);
-///         let (last_line, interruptions) = (String::new(), claimed.interruptions);
-///         let outcome = ScheduledRunOutcome::Ran { worker: "me".into(), code, took_ms: 0, last_line, interruptions };
-///         schedules.finish(&claimed, outcome).await?;
+///         let mut attempt = schedules.attempt(&claimed, &lease);
+///         if attempt.next_action().await? == TaskAction::Work {
+///             attempt.report_work(run(&claimed.schedule.command)).await?;
+///         }
+///         schedules.finish(&claimed).await?;
 ///     }
 /// }
 /// # Ok(())
@@ -127,8 +140,8 @@ pub enum ScheduleError {
 /// ```
 #[derive(Clone, Debug)]
 pub struct ScheduleClient {
-    pub(crate) client: Client,
-    pub(crate) kv: Kv,
+    client: Client,
+    kv: Kv,
 }
 
 impl ScheduleClient {
@@ -154,13 +167,14 @@ impl ScheduleClient {
     ///
     /// Returns [`ScheduleError::InvalidName`], [`ScheduleError::NoCommand`], [`ScheduleError::TooLong`] or
     /// [`ScheduleError::CronExpr`] if the name, the command or the cron expression is invalid,
+    /// [`ScheduleError::Retries`] if the retry options are inconsistent,
     /// [`ScheduleError::Exists`] if the name is taken, and [`ScheduleError::Kv`] if the write fails.
     pub async fn add(&self, name: &str, schedule: Schedule, now_ms: i64) -> Result<Schedule, ScheduleError> {
         if !is_valid_name(name) {
             return Err(ScheduleError::InvalidName);
         }
         let schedule = self.validate(schedule, now_ms)?;
-        let none = Transaction::new().when(Compare::absent(key("schedule", name)));
+        let none = Transaction::new().when(Compare::absent(DEFINITION.key(name)));
         let created = self.kv.transact(put_schedule(none, name, &schedule)).await?;
         if created.failed_compare.is_none() {
             Ok(schedule)
@@ -174,9 +188,13 @@ impl ScheduleClient {
         if schedule.command.is_empty() {
             return Err(ScheduleError::NoCommand);
         }
-        if schedule.command.iter().map(String::len).sum::<usize>() > COMMAND_BYTES_MAX {
+        if schedule.command.iter().chain(&schedule.retry.check).map(String::len).sum::<usize>()
+            > COMMAND_BYTES_MAX
+        {
             return Err(ScheduleError::TooLong);
         }
+        schedule.retry.validate()?;
+
         let cluster = self.client.config().cluster;
         Ok(Schedule { next_ms: schedule.first_fire_time_after(now_ms)?, cluster, ..schedule })
     }
@@ -186,13 +204,12 @@ impl ScheduleClient {
     ///
     /// # Errors
     ///
-    /// Returns the validation errors of [`ScheduleClient::add`], [`ScheduleError::SchedulerTimeout`] if the scheduler
-    /// does not handle the elapsed fire times within 40 seconds, and [`ScheduleError::Kv`] if a read or write fails.
+    /// Returns the validation errors of [`ScheduleClient::add`], and [`ScheduleError::Kv`] if a request fails.
     pub async fn replace(&self, name: &str, new: Schedule, now_ms: i64) -> Result<Schedule, ScheduleError> {
         let new = self.validate(new, now_ms)?;
         loop {
             // Fire times that have elapsed under the old expression must not be lost.
-            let (old, revision) = match self.get_after_tick(name, now_ms).await {
+            let (old, revision) = match self.bring_up_to_date(name, now_ms).await {
                 Err(ScheduleError::NotFound(_)) => match self.add(name, new.clone(), now_ms).await {
                     Err(ScheduleError::Exists(_)) => continue,
                     created => return created,
@@ -231,18 +248,15 @@ impl ScheduleClient {
     ///
     /// # Errors
     ///
-    /// Returns [`ScheduleError::NotFound`] if the schedule does not exist, [`ScheduleError::SchedulerTimeout`] if the
-    /// scheduler does not handle the elapsed fire times within 40 seconds, and [`ScheduleError::Kv`] if a read or write
+    /// Returns [`ScheduleError::NotFound`] if the schedule does not exist, and [`ScheduleError::Kv`] if a request
     /// fails.
     pub async fn resume(&self, name: &str, now_ms: i64) -> Result<(), ScheduleError> {
         loop {
-            let (schedule, revision) = self.get_after_tick(name, now_ms).await?;
+            let (schedule, revision) = self.bring_up_to_date(name, now_ms).await?;
             if schedule.pause.is_none() {
                 return Ok(());
             }
-            // Skip the unclaimed runs here, because the scheduler may not have run since the schedule was paused.
-            let is_skipped = self.skip_paused_runs(name, revision).await?;
-            if is_skipped && self.put(name, &Schedule { pause: None, ..schedule }, revision).await? {
+            if self.put(name, &Schedule { pause: None, ..schedule }, revision).await? {
                 return Ok(());
             }
         }
@@ -256,67 +270,41 @@ impl ScheduleClient {
 
     /// Extends a transaction to delete the schedule's `active` key from the time before a restore, if it has one.
     async fn delete_restored_key(&self, txn: Transaction, name: &str) -> Result<Transaction, KvError> {
-        let stored = self.kv.get(key("schedule", name)).await?.as_ref().and_then(decode::<Schedule>);
+        // An undecodable schedule can still be removed.
+        let stored = self.kv.get(DEFINITION.key(name)).await?.and_then(|item| Schedule::decode(&item).ok());
         Ok(match stored.filter(|stored| stored.cluster != self.client.config().cluster) {
             Some(stored) => txn.then(Op::delete(KeyRange::One(active_key(stored.cluster, name)))),
             None => txn,
         })
     }
 
-    pub(crate) async fn find(&self, name: &str) -> Result<(Schedule, Revision), ScheduleError> {
-        let known = self.read_schedules(schedule_keys(name)).await?.pop();
+    async fn find(&self, name: &str) -> Result<(Schedule, Revision), ScheduleError> {
+        let known = self.read_schedules(Some(name)).await?.into_complete()?.pop();
         let known = known.map(|(_, schedule, revision)| (schedule, revision));
         known.ok_or_else(|| ScheduleError::NotFound(name.to_owned()))
     }
 
-    /// Returns a schedule once all its elapsed fire times have been handled. Waits for the scheduler, or acts as the
-    /// scheduler if there is none.
-    async fn get_after_tick(&self, name: &str, now_ms: i64) -> Result<(Schedule, Revision), ScheduleError> {
-        let mut waited = Duration::ZERO;
-        loop {
-            let (schedule, revision) = self.find(name).await?;
-            // Do not wait for fire times that cannot be computed.
-            if schedule.next_ms > now_ms || schedule.first_fire_time_after(schedule.next_ms).is_err() {
-                return Ok((schedule, revision));
-            }
-            match self.scheduler_lock().wait(Duration::ZERO).acquire().await {
-                Ok(lock) => {
-                    self.tick(&lock, now_ms).await?;
-                    lock.release().await.map_err(LockError::from)?;
-                }
-                Err(LockError::Held { .. }) if waited < SCHEDULER_TIMEOUT => {
-                    sleep(POLL_INTERVAL).await;
-                    waited += POLL_INTERVAL;
-                }
-                Err(LockError::Held { .. }) => return Err(ScheduleError::SchedulerTimeout(name.to_owned())),
-                Err(error) => return Err(error.into()),
-            }
-        }
-    }
-
-    /// Removes a schedule and its history.
+    /// Removes a schedule and its history, even if they cannot be decoded.
     ///
     /// # Errors
     ///
     /// Returns [`ScheduleError::Running`] while a run is executing, because a new schedule with the same name could
     /// otherwise run the command concurrently. Returns [`ScheduleError::NotFound`] if the schedule does not exist.
     pub async fn remove(&self, name: &str) -> Result<(), ScheduleError> {
-        let exists = Compare::Version(KeyRange::One(key("schedule", name)), CompareOp::Greater, 0);
-        let nothing_runs =
-            Compare::Version(KeyRange::prefix(runs_prefix("alive", name)), CompareOp::Equal, 0);
-        let mut remove =
-            Transaction::new().when(exists).when(nothing_runs).then(Op::delete(schedule_keys(name)));
-        for kind in ["open", "done", "stop", "refused", "trouble"] {
-            remove = remove.then(Op::delete(KeyRange::prefix(runs_prefix(kind, name))));
+        let exists = Compare::Version(KeyRange::One(DEFINITION.key(name)), CompareOp::Greater, 0);
+        let mut remove = Transaction::new().when(exists).when(none_exists(CLAIM.range(name)));
+        let schedule_kinds = [DEFINITION, NEXT_FIRE_TIME, LAST_SUCCESS, LAST_FAILURE];
+        let run_kinds = [PENDING_RUN, CANCELLATION, REJECTION, HISTORY, TASKS.record, TASKS.result];
+        for kind in schedule_kinds.into_iter().chain(run_kinds) {
+            remove = remove.then(Op::delete(kind.range(name)));
         }
-        remove = remove.then(Op::delete(KeyRange::One(key("success", name))));
         remove = remove.then(Op::delete(KeyRange::One(active_key(self.client.config().cluster, name))));
         let remove = self.delete_restored_key(remove, name).await?;
         match self.kv.transact(remove).await?.failed_compare {
             None => Ok(()),
             Some(unmet) if unmet.compare == 0 => Err(ScheduleError::NotFound(name.to_owned())),
             Some(_) => {
-                let mut open = self.pending_runs_of(name).await?.into_iter();
+                let mut open = self.pending_runs(Some(name)).await?.items.into_iter();
                 let worker = open.find_map(|due| due.worker).unwrap_or_else(|| "a worker".to_owned());
                 Err(ScheduleError::Running { name: name.to_owned(), worker })
             }
@@ -328,43 +316,37 @@ impl ScheduleClient {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
-    pub async fn list(&self) -> Result<Vec<(String, Schedule)>, KvError> {
-        Ok(self
-            .list_with_revisions()
-            .await?
-            .into_iter()
-            .map(|(name, schedule, _)| (name, schedule))
-            .collect())
+    pub async fn list(&self) -> Result<Listing<(String, Schedule)>, KvError> {
+        let Listing { items, undecodable } = self.read_schedules(None).await?;
+        let items = items.into_iter().map(|(name, schedule, _)| (name, schedule)).collect();
+        Ok(Listing { items, undecodable })
     }
 
-    pub(crate) async fn list_with_revisions(&self) -> Result<Vec<(String, Schedule, Revision)>, KvError> {
-        self.read_schedules(KeyRange::prefix(key("schedule", ""))).await
-    }
-
-    /// Reads the schedules in `keys`, each with the revision that last wrote its next fire time.
-    pub(crate) async fn read_schedules(
+    /// Reads one schedule or all, each with the revision that last wrote its next fire time.
+    async fn read_schedules(
         &self,
-        keys: KeyRange,
-    ) -> Result<Vec<(String, Schedule, Revision)>, KvError> {
-        let (all, prefix) = (self.kv.all(RangeQuery::new(keys)).await?.page.items, key("schedule", ""));
-        // The key of the next fire time sorts directly after the key of its schedule.
-        let known = |pair: &[KeyValue]| {
-            let [schedule, next] = pair else { return None };
-            let name = String::from_utf8_lossy(&schedule.key[prefix.len()..]).into_owned();
-            let known = decode::<Schedule>(schedule)?.for_cluster(self.client.config().cluster);
-            Some((name, Schedule { next_ms: decode(next)?, ..known }, next.modified))
-        };
-        Ok(all.chunks(2).filter_map(known).collect())
-    }
+        name: Option<&str>,
+    ) -> Result<Listing<(String, Schedule, Revision)>, KvError> {
+        let definitions = self.kv.all(RangeQuery::new(keys_of(DEFINITION, name))).await?;
+        let mut schedules = Listing::default();
+        if definitions.page.items.is_empty() {
+            return Ok(schedules);
+        }
 
-    /// Returns the newest `limit` outcomes of a schedule, oldest first.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ScheduleError::NotFound`] if the schedule does not exist, and [`ScheduleError::Kv`] if a read fails.
-    pub async fn history(&self, name: &str, limit: u32) -> Result<Vec<ScheduleHistoryEntry>, ScheduleError> {
-        self.find(name).await?;
-        Ok(newest_outcomes(&self.kv, KeyRange::prefix(runs_prefix("done", name)), limit).await?)
+        let query = RangeQuery::new(keys_of(NEXT_FIRE_TIME, name)).at(definitions.revision);
+        let fire_times = self.kv.all(query).await?.page.items;
+        let fire_times: BTreeMap<_, _> = fire_times.iter().map(|item| (&item.key, item)).collect();
+        let decode = |item: &KeyValue| {
+            // The brokers do not audit a key with a suffix, so it must never count as a definition.
+            let (name, "") = parse_key(item)? else { return Err(DecodeError::malformed(&item.key).into()) };
+            let schedule = Schedule::decode(item)?.for_cluster(self.client.config().cluster);
+            let next_key = NEXT_FIRE_TIME.key(name);
+            let next = fire_times.get(&next_key).ok_or_else(|| DecodeError::malformed(&next_key))?;
+            let Timestamp(next_ms) = Timestamp::decode(next)?;
+            Ok(Some((name.to_owned(), Schedule { next_ms, ..schedule }, next.modified)))
+        };
+        definitions.page.items.iter().try_for_each(|item| schedules.push(decode(item)))?;
+        Ok(schedules)
     }
 
     /// Watches all schedules and runs. A worker uses the events as a signal to check for runs to claim.
@@ -373,55 +355,14 @@ impl ScheduleClient {
     ///
     /// Returns [`KvError`] if the watch cannot be opened.
     pub async fn watch(&self) -> Result<Watcher, KvError> {
-        self.kv.watch(WatchRequest::new(KeyRange::prefix(reserved_prefix("cron", "")))).await
-    }
-
-    /// Deletes all but the newest `kept` outcomes of a schedule, and returns the number deleted.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ScheduleError::NotFound`] if the schedule does not exist, and [`ScheduleError::Kv`] if a read or write
-    /// fails.
-    pub async fn prune_history(&self, name: &str, kept: u32) -> Result<u64, ScheduleError> {
-        let (schedule, _) = self.find(name).await?;
-        let prefix = runs_prefix("done", name);
-        // Keep the outcomes of future fire times: without them, those runs could start a second time.
-        let mut until = run_key("done", name, schedule.next_ms);
-        if kept > 0 {
-            let query =
-                RangeQuery::new(KeyRange::prefix(prefix.clone())).descending().keys_only().limit(kept);
-            let newest = self.kv.all(query).await?.page.items;
-            until = newest.last().map_or(until.clone(), |oldest| until.min(oldest.key.clone()));
-        }
-        // The `trouble` keys go last, so that each outcome that remains after a failure still has its key.
-        let trouble = runs_prefix("trouble", name);
-        let trouble_until = [&trouble[..], &until[prefix.len()..]].concat();
-        let deleted = self.kv.delete(KeyRange::between(prefix, until)).await?;
-        if deleted > 0 {
-            self.kv.delete(KeyRange::between(trouble, trouble_until)).await?;
-        }
-        Ok(deleted)
+        self.kv.watch(WatchRequest::new(NAMESPACE.all())).await
     }
 }
 
 fn put_schedule(txn: Transaction, name: &str, schedule: &Schedule) -> Transaction {
-    let put = Op::put(key("schedule", name), encode(schedule));
+    let put = Op::put(DEFINITION.key(name), schedule.encode());
     let active = active_key(schedule.cluster, name);
     let index =
         if schedule.pause.is_none() { Op::put(active, "") } else { Op::delete(KeyRange::One(active)) };
-    txn.then(put).then(Op::put(next_fire_time_key(name), encode(&schedule.next_ms))).then(index)
-}
-
-/// Returns the newest `limit` outcomes in the key range, oldest first.
-pub(crate) async fn newest_outcomes(
-    kv: &Kv,
-    outcomes: KeyRange,
-    limit: u32,
-) -> Result<Vec<ScheduleHistoryEntry>, KvError> {
-    let newest = kv.all(RangeQuery::new(outcomes).descending().limit(limit)).await?.page.items;
-    let past = |item: &KeyValue| {
-        let at = item.key.iter().rposition(|byte| *byte == 0)? + 1;
-        Some(ScheduleHistoryEntry { fire_time_ms: parse_fire_time(&item.key[at..])?, outcome: decode(item)? })
-    };
-    Ok(newest.iter().rev().filter_map(past).collect())
+    txn.then(put).then(Op::put(NEXT_FIRE_TIME.key(name), Timestamp(schedule.next_ms).encode())).then(index)
 }

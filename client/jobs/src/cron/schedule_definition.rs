@@ -1,12 +1,16 @@
-//! The definition of a cron schedule: a command, its cron expression, and the policies for missed runs, overlapping
-//! runs and runs whose worker died.
+//! The definition of a cron schedule: a command, its cron expression, and the policies for missed, overlapping and
+//! failed runs.
 
 use std::time::Duration;
 
-use sequor_client::protocol::ClusterId;
+use sequor_client::{protocol::ClusterId, stored::StoredValue};
 use serde::{Deserialize, Serialize};
 
-use super::cron_expr::{CronExpr, CronExprError};
+use super::{
+    SkipReason,
+    cron_expr::{CronExpr, CronExprError},
+};
+use crate::RetryOptions;
 
 /// A fire time is late if the scheduler has not handled it within this many milliseconds.
 pub(super) const LATE_THRESHOLD_MS: i64 = 60_000;
@@ -36,16 +40,6 @@ pub enum OverlappingRunPolicy {
     Allow,
 }
 
-/// The policy for a run whose worker died before the command finished, so that its progress is unknown.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum InterruptedRunPolicy {
-    /// Record the run as interrupted, and do not retry it.
-    #[default]
-    Leave,
-    /// Retry the run.
-    Again,
-}
-
 /// The reason why a schedule is paused. A paused schedule skips its runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PauseReason {
@@ -60,11 +54,12 @@ pub enum PauseReason {
 /// ```
 /// use sequor_jobs::{OverlappingRunPolicy, Schedule};
 ///
-/// let daily = Schedule::new("30 2 * * *", ["/bin/report", "--daily"]);
-/// let report = Schedule { overlap: OverlappingRunPolicy::Wait, ..daily };
+/// let mut report = Schedule::new("30 2 * * *", ["/bin/report", "--daily"]);
+/// report.overlap = OverlappingRunPolicy::Wait;
 /// assert_eq!(report.zone, "UTC");
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Schedule {
     /// The cron expression, with five fields: see [`CronExpr`].
     pub calendar: String,
@@ -76,18 +71,23 @@ pub struct Schedule {
     pub catch_up: MissedRunPolicy,
     /// The policy for a fire time at which the previous run is still executing.
     pub overlap: OverlappingRunPolicy,
-    /// The policy for a run whose worker died.
-    pub interrupted: InterruptedRunPolicy,
-    /// The maximum duration of a run. The worker stops a command that exceeds it.
+    /// When the command may run again after a failure or an interruption.
+    pub retry: RetryOptions,
+    /// The maximum duration of an attempt or a check. The worker stops a command that exceeds it.
     pub timeout: Option<Duration>,
     /// Whether a run ends when the command's own process exits, even if processes that it started keep running.
     pub leave_running: bool,
     /// Why the schedule is paused, or `None` if it is active.
     pub pause: Option<PauseReason>,
-    /// The next fire time, as Unix time in milliseconds.
+    /// The next fire time, as Unix time in milliseconds. It is stored in a key of its own.
+    #[serde(skip)]
     pub next_ms: i64,
     /// The cluster that the schedule belongs to. In any other cluster, such as a restored one, the schedule is paused.
     pub cluster: ClusterId,
+}
+
+impl StoredValue for Schedule {
+    const FORMAT: u8 = 1;
 }
 
 impl Schedule {
@@ -99,7 +99,7 @@ impl Schedule {
             command: command.into_iter().map(Into::into).collect(),
             catch_up: MissedRunPolicy::default(),
             overlap: OverlappingRunPolicy::default(),
-            interrupted: InterruptedRunPolicy::default(),
+            retry: RetryOptions::default(),
             timeout: None,
             leave_running: false,
             pause: None,
@@ -119,22 +119,17 @@ impl Schedule {
 
     /// Returns the reason to skip a fire time, or `None` to execute it. `self.next_ms` must already be the following
     /// fire time. `is_busy` means that an earlier run has no outcome yet.
-    pub(super) fn skip_reason(
-        &self,
-        fire_time_ms: i64,
-        now_ms: i64,
-        is_busy: bool,
-    ) -> Option<ScheduledRunOutcome> {
+    pub(super) fn skip_reason(&self, fire_time_ms: i64, now_ms: i64, is_busy: bool) -> Option<SkipReason> {
         let is_late = now_ms - fire_time_ms > LATE_THRESHOLD_MS;
         let is_last = self.next_ms > now_ms;
         match (self.catch_up, self.overlap) {
-            _ if self.pause.is_some() => Some(ScheduledRunOutcome::Paused),
+            _ if self.pause.is_some() => Some(SkipReason::Paused),
             (MissedRunPolicy::All, _) => None,
             // The scheduler is late and cannot tell whether a run was executing at the fire time. So do not skip this
             // run; it waits for the previous one.
             (MissedRunPolicy::Last, _) if is_late && is_last => None,
-            _ if is_late => Some(ScheduledRunOutcome::Late),
-            (_, OverlappingRunPolicy::Skip) if is_busy => Some(ScheduledRunOutcome::Overlapped),
+            _ if is_late => Some(SkipReason::Late),
+            (_, OverlappingRunPolicy::Skip) if is_busy => Some(SkipReason::Overlapped),
             _ => None,
         }
     }
@@ -183,75 +178,4 @@ impl Schedule {
         let calendar = CronExpr::new(&self.calendar, &self.zone)?;
         calendar.next(after_ms).ok_or_else(|| CronExprError::NeverFires(self.calendar.clone()))
     }
-}
-
-/// The outcome of a scheduled run.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ScheduledRunOutcome {
-    /// The command exited on its own.
-    Ran {
-        /// The worker that executed the command.
-        worker: String,
-        /// The command's exit code.
-        code: i32,
-        /// The run time in milliseconds.
-        took_ms: u64,
-        /// The last line of the command's output, if it failed.
-        last_line: String,
-        /// Number of earlier attempts whose worker died.
-        interruptions: u32,
-    },
-    /// The worker stopped the command before it exited on its own.
-    Stopped {
-        /// The worker that executed the command.
-        worker: String,
-        /// Why the command was stopped.
-        reason: String,
-        /// The run time in milliseconds.
-        took_ms: u64,
-    },
-    /// The worker died before the command finished.
-    Interrupted {
-        /// The worker that executed the command.
-        worker: String,
-    },
-    /// Skipped because the previous run was still executing.
-    Overlapped,
-    /// Skipped because no worker was running at the fire time.
-    Late,
-    /// Skipped because the schedule was paused.
-    Paused,
-    /// Skipped because some workers rejected the run, and no other worker claimed it before it expired.
-    Expired {
-        /// The workers that are not allowed to execute the command.
-        rejected_by: Vec<String>,
-    },
-    /// Skipped because no worker claimed the pending run in time.
-    Unclaimed {
-        /// The workers that reported being at capacity.
-        full: Vec<String>,
-    },
-}
-
-impl ScheduledRunOutcome {
-    /// Returns whether the run was skipped, so that its command never started.
-    #[must_use]
-    pub fn is_skip(&self) -> bool {
-        !matches!(self, Self::Ran { .. } | Self::Stopped { .. } | Self::Interrupted { .. })
-    }
-
-    /// Returns whether the command started but did not succeed.
-    #[must_use]
-    pub fn is_failure(&self) -> bool {
-        !self.is_skip() && !matches!(self, Self::Ran { code: 0, .. })
-    }
-}
-
-/// A finished or skipped run in the history of a schedule.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScheduleHistoryEntry {
-    /// The fire time, as Unix time in milliseconds.
-    pub fire_time_ms: i64,
-    /// The outcome of the run.
-    pub outcome: ScheduledRunOutcome,
 }

@@ -2,15 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sequor_client::{KeyRange, KvError, RangeQuery};
-use tokio::task::JoinSet;
+use futures_util::future::join_all;
+use sequor_client::{KeyRange, KeyValue, KvError, RangeQuery, stored::StoredValue};
 
 use super::{
-    ScheduleClient,
-    key_layout::{active_key, decode, key, run_key, schedule_keys},
-    newest_outcomes,
-    schedule_definition::{Schedule, ScheduleHistoryEntry, ScheduledRunOutcome},
+    Listing, Schedule, ScheduleClient, ScheduleHistoryEntry, ScheduledRunOutcome, SkipReason,
+    keys::{ACTIVE_PREFIX, LAST_FAILURE, LAST_SUCCESS, PENDING_RUN},
 };
+use crate::stored_types::{Timestamp, parse_key};
 
 /// Maximum number of outcomes since the last success that a [`ScheduleStatus`] includes.
 const RECENT_OUTCOMES_MAX: u32 = 100;
@@ -22,7 +21,7 @@ pub struct ScheduleStatus {
     pub name: String,
     /// The schedule's definition.
     pub schedule: Schedule,
-    /// The fire time of the last run that exited with code 0, as Unix time in milliseconds.
+    /// The fire time of the last run that is done, as Unix time in milliseconds.
     pub success_ms: Option<i64>,
     /// The last successful run and the runs after it, oldest first. Limited to the newest 100.
     pub recent: Vec<ScheduleHistoryEntry>,
@@ -37,9 +36,10 @@ impl ScheduleStatus {
 
     /// Returns the runs since the last success that were skipped for a reason other than a pause.
     pub fn skipped(&self) -> impl Iterator<Item = &ScheduleHistoryEntry> {
-        self.recent
-            .iter()
-            .filter(|past| past.outcome.is_skip() && past.outcome != ScheduledRunOutcome::Paused)
+        self.recent.iter().filter(|past| match &past.outcome {
+            ScheduledRunOutcome::Skipped(reason) => *reason != SkipReason::Paused,
+            ScheduledRunOutcome::Started(_) => false,
+        })
     }
 }
 
@@ -52,7 +52,7 @@ pub struct ScheduleHealth {
     pub restored: u64,
     /// The schedules that have a pending run, or a run that failed or was skipped since their last success, sorted by
     /// name.
-    pub statuses: Vec<ScheduleStatus>,
+    pub statuses: Listing<ScheduleStatus>,
 }
 
 impl ScheduleClient {
@@ -61,17 +61,18 @@ impl ScheduleClient {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects a read.
-    pub async fn statuses(&self) -> Result<Vec<ScheduleStatus>, KvError> {
-        let (prefix, mut reads) = (key("success", ""), JoinSet::new());
-        let successes = self.kv.all(RangeQuery::new(KeyRange::prefix(prefix.clone()))).await?.page.items;
-        let successes: BTreeMap<_, _> =
-            successes.iter().map(|item| (&item.key[prefix.len()..], item)).collect();
-        for (name, schedule) in self.list().await? {
-            let success_ms = successes.get(name.as_bytes()).and_then(|item| decode(item));
-            reads.spawn(self.clone().status(name, schedule, success_ms));
-        }
-        let mut statuses = reads.join_all().await.into_iter().collect::<Result<Vec<_>, KvError>>()?;
-        statuses.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+    pub async fn statuses(&self) -> Result<Listing<ScheduleStatus>, KvError> {
+        let successes = self.kv.all(RangeQuery::new(LAST_SUCCESS.all())).await?.page.items;
+        let mut successes: BTreeMap<_, _> =
+            successes.into_iter().map(|item| (item.key.clone(), item)).collect();
+        let Listing { items, undecodable } = self.list().await?;
+        let reads = items.into_iter().map(|(name, schedule)| {
+            let last_success = successes.remove(&LAST_SUCCESS.key(&name));
+            self.status(name, schedule, last_success)
+        });
+
+        let mut statuses = Listing { items: Vec::new(), undecodable };
+        join_all(reads).await.into_iter().try_for_each(|read| statuses.push(read.map(Some)))?;
         Ok(statuses)
     }
 
@@ -83,53 +84,48 @@ impl ScheduleClient {
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects a read.
     pub async fn health(&self) -> Result<ScheduleHealth, KvError> {
         let mut names = BTreeSet::new();
-        for prefix in [key("trouble", ""), key("open", "")] {
-            for item in
-                self.kv.all(RangeQuery::new(KeyRange::prefix(prefix.clone())).keys_only()).await?.page.items
-            {
-                let name = item.key[prefix.len()..].split(|byte| *byte == 0).next().unwrap_or_default();
-                names.insert(String::from_utf8_lossy(name).into_owned());
+        for kind in [LAST_FAILURE, PENDING_RUN] {
+            for item in self.kv.all(RangeQuery::new(kind.all()).keys_only()).await?.page.items {
+                names.insert(parse_key(&item)?.0.to_owned());
             }
         }
-        let mut reads = JoinSet::new();
-        for name in names {
-            reads.spawn(self.clone().status_if_exists(name));
-        }
-        let statuses = reads.join_all().await.into_iter().filter_map(Result::transpose);
-        let mut statuses = statuses.collect::<Result<Vec<_>, KvError>>()?;
-        statuses.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        let mut statuses = Listing::default();
+        let reads = names.into_iter().map(|name| self.status_if_exists(name));
+        join_all(reads).await.into_iter().try_for_each(|read| statuses.push(read))?;
 
-        let count = async |keys| {
-            let query = RangeQuery::new(keys).keys_only().limit(1).with_count();
+        let count = async |from: String, until: String| {
+            let query = RangeQuery::new(KeyRange::between(from, until)).keys_only().limit(1).with_count();
             Ok::<_, KvError>(self.kv.range(query).await?.page.count.unwrap_or(0))
         };
-        let cluster = self.client.config().cluster;
-        let (first, end) = (active_key(cluster, ""), key("active", &format!("{cluster}\x01")));
-        let before = KeyRange::between(key("active", ""), first.clone());
-        let after = KeyRange::between(end, key("active\x01", ""));
-        let restored = count(before).await? + count(after).await?;
-        Ok(ScheduleHealth { active: count(KeyRange::prefix(first)).await?, restored, statuses })
+        let own_start = format!("{ACTIVE_PREFIX}{}", self.client.config().cluster);
+        let own_end = format!("{own_start}\x01");
+        let active = count(own_start.clone(), own_end.clone()).await?;
+        let restored = count(ACTIVE_PREFIX.to_owned(), own_start).await?
+            + count(own_end, format!("{ACTIVE_PREFIX}~")).await?;
+        Ok(ScheduleHealth { active, restored, statuses })
     }
 
-    async fn status_if_exists(self, name: String) -> Result<Option<ScheduleStatus>, KvError> {
-        let Some((name, schedule, _)) = self.read_schedules(schedule_keys(&name)).await?.pop() else {
+    async fn status_if_exists(&self, name: String) -> Result<Option<ScheduleStatus>, KvError> {
+        let Some((_, schedule, _)) = self.read_schedules(Some(&name)).await?.into_complete()?.pop() else {
             return Ok(None);
         };
-        let success_ms = self.kv.get(key("success", &name)).await?.as_ref().and_then(decode);
-        self.status(name, schedule, success_ms).await.map(Some)
+        let last_success = self.kv.get(LAST_SUCCESS.key(&name)).await?;
+        self.status(name, schedule, last_success).await.map(Some)
     }
 
     async fn status(
-        self,
+        &self,
         name: String,
         schedule: Schedule,
-        success_ms: Option<i64>,
+        last_success: Option<KeyValue>,
     ) -> Result<ScheduleStatus, KvError> {
-        let since = KeyRange::between(
-            run_key("done", &name, success_ms.unwrap_or(0)),
-            run_key("done", &name, i64::MAX),
-        );
-        let recent = newest_outcomes(&self.kv, since, RECENT_OUTCOMES_MAX).await?;
+        let mut success_ms = last_success.as_ref().map(Timestamp::decode).transpose()?.map(|time| time.0);
+        let mut recent = self.newest_outcomes(&name, success_ms.unwrap_or(0), RECENT_OUTCOMES_MAX).await?;
+        // An operator or a late worker can complete a task after its run has moved to the history.
+        if let Some(last_done) = recent.iter().rposition(|past| past.outcome.is_done()) {
+            success_ms = Some(recent[last_done].fire_time_ms);
+            recent.drain(..last_done);
+        }
         Ok(ScheduleStatus { name, schedule, success_ms, recent })
     }
 }

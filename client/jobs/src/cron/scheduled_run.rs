@@ -1,28 +1,36 @@
-//! The life cycle of a scheduled run: a worker claims or rejects it, a client may cancel it, and it gets an outcome.
+//! The queue of pending runs. A claim is the lock of a run's task, and only that task records what the command did.
 //!
 //! ```text
-//!   pending ──claim──► a worker runs the command ──finish──► outcome
-//!    │                   └──abandon, or the worker dies──► retried, or recorded as interrupted
+//!   pending ──claim──► a worker follows the task's actions ──finish──► history
+//!    │                   └──abandon, or the worker dies──► pending, or history if only an operator can continue
 //!    └──reject──► expires unless another worker claims it
 //! ```
 //!
 //! After an outage, a month of runs may be pending. Each run is a short key, and workers read only the next few runs of
 //! each schedule, so the cost of a run does not depend on the size of the backlog.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use sequor_client::{
     Compare, CompareOp, KeyRange, KeyValue, KvError, Lease, Op, RangeQuery, Transaction, WatchEvent,
     WatchRequest,
-    protocol::{ProducerId, Revision},
+    protocol::{ClusterId, ProducerId, Revision, Token},
+    stored::{KeyKind, StoredValue},
 };
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ScheduleClient, ScheduleError,
-    key_layout::{clear_trouble, decode, encode, key, mark_trouble, parse_fire_time, run_key, runs_prefix},
-    schedule_definition::{OverlappingRunPolicy, Schedule, ScheduledRunOutcome},
+    HistoryRecord, Listing, OverlappingRunPolicy, PauseReason, Schedule, ScheduleClient, ScheduleError,
+    SkipReason,
+    keys::{
+        CANCELLATION, CLAIM, DEFINITION, HISTORY, LAST_FAILURE, LAST_SUCCESS, PENDING_RUN, REJECTION,
+        keys_of, mark_failure, none_exists, parse_run_key, run_key, run_keys, task_store,
+    },
+};
+use crate::{
+    stored_types::Timestamp,
+    task::{StoredTask, TaskAttempt, TaskLock, TaskOptions, TaskResolution, quote_for_shell},
 };
 
 /// Maximum number of unclaimed runs per schedule that [`ScheduleClient::next_runs`] returns.
@@ -37,70 +45,68 @@ pub struct ScheduledRun {
     pub name: String,
     /// The fire time, as Unix time in milliseconds.
     pub fire_time_ms: i64,
-    /// The schedule that defines the command.
+    /// The schedule as it was defined when the run was read.
     pub schedule: Schedule,
-    /// The worker that has claimed the run, if any.
+    /// The worker that holds the run's claim, if any.
     pub worker: Option<String>,
-    /// Number of earlier attempts whose worker died.
-    pub interruptions: u32,
-    /// The worker of the last interrupted attempt.
-    interrupted_on: Option<String>,
-    pub(crate) revision: Revision,
+    /// The task as the last worker left it. It is read only while no worker holds the claim.
+    pub(super) task: StoredTask,
+    /// Whether the last worker left the run after its cancellation was requested.
+    is_cancelled: bool,
+    pub(super) revision: Revision,
     /// The revision at which the run was read. Its schedule was read at this revision or later.
     read_revision: Revision,
 }
 
-/// The stored state of a pending run.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PendingRunState {
-    /// The fire time that follows this run's.
-    next_ms: i64,
-    /// The worker that claimed the run, and the schedule at that time. An unclaimed run uses the current schedule.
-    running: Option<(String, Schedule)>,
-    interruptions: u32,
-    interrupted_on: Option<String>,
-}
+impl ScheduledRun {
+    /// Returns whether the run needs no further worker.
+    pub(super) fn is_over(&self) -> bool {
+        let needs_operator = self.schedule.retry.policy().needs_operator();
+        self.is_cancelled
+            || self
+                .task
+                .record
+                .as_ref()
+                .is_some_and(|task| task.is_done() || task.is_open() && needs_operator)
+    }
 
-impl PendingRunState {
-    /// Returns the state of a new run. `next_ms` is the following fire time.
-    pub(crate) fn new(next_ms: i64) -> Self {
-        Self { next_ms, ..Self::default() }
+    pub(super) fn key(&self, kind: KeyKind) -> Bytes {
+        run_key(kind, &self.name, self.fire_time_ms)
+    }
+
+    pub(super) fn unchanged(&self) -> Compare {
+        Compare::Modified(KeyRange::One(self.key(PENDING_RUN)), CompareOp::Equal, self.revision)
+    }
+
+    /// Returns an op that deletes all workers' rejections for this run's schedule. A worker applies it when it claims
+    /// or finishes a run, so that stale rejections do not make later runs expire.
+    fn clear_rejections(&self) -> Op {
+        Op::delete(REJECTION.range(&self.name))
     }
 }
 
-/// A record that a worker declined to claim a scheduled run.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DeclinedRunNotice {
-    /// The schedule's name.
-    pub name: String,
-    /// The fire time of the run, as Unix time in milliseconds.
-    pub fire_time_ms: i64,
-    /// The worker that rejected the run.
-    pub worker: String,
-    /// `true` if the worker is at its concurrency limit, `false` if it is not allowed to execute the command.
-    pub at_capacity: bool,
-    /// When the worker first rejected the run, as Unix time in milliseconds.
-    pub since_ms: i64,
+/// The stored state of a pending run. Each claim rewrites it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct PendingRunRecord {
+    /// The fire time that follows this run's.
+    pub(crate) next_ms: i64,
+    /// The last worker that claimed the run, and its cluster. Without one, the run has no task.
+    pub(crate) last_claim: Option<(String, ClusterId)>,
+}
+
+impl StoredValue for PendingRunRecord {
+    const FORMAT: u8 = 1;
 }
 
 impl ScheduleClient {
-    /// Returns all runs that have no outcome yet, oldest first within each schedule.
+    /// Returns the runs of one schedule or of all that have no outcome yet, oldest first within each schedule.
     ///
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
-    pub async fn pending_runs(&self) -> Result<Vec<ScheduledRun>, KvError> {
-        self.pending_runs_in(KeyRange::prefix(key("open", ""))).await
-    }
-
-    /// Returns the pending runs of the schedule `name`.
-    pub(crate) async fn pending_runs_of(&self, name: &str) -> Result<Vec<ScheduledRun>, KvError> {
-        self.pending_runs_in(KeyRange::prefix(runs_prefix("open", name))).await
-    }
-
-    async fn pending_runs_in(&self, keys: KeyRange) -> Result<Vec<ScheduledRun>, KvError> {
-        let all = self.kv.all(RangeQuery::new(keys)).await?;
-        self.decode_runs(&all.page.items, all.revision).await
+    pub async fn pending_runs(&self, name: Option<&str>) -> Result<Listing<ScheduledRun>, KvError> {
+        let all = self.kv.all(RangeQuery::new(keys_of(PENDING_RUN, name))).await?;
+        self.load_runs(name, &all.page.items, all.revision).await
     }
 
     /// Like [`ScheduleClient::pending_runs`], but stops after the 64th unclaimed run of each schedule. Workers use this
@@ -109,128 +115,92 @@ impl ScheduleClient {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
-    pub async fn next_runs(&self) -> Result<Vec<ScheduledRun>, KvError> {
-        let (mut from, end) = (key("open", ""), key("open\x01", ""));
-        let (mut items, mut read_at) = (Vec::new(), None);
-        let mut waiting: BTreeMap<String, usize> = BTreeMap::new();
+    pub async fn next_runs(&self) -> Result<Listing<ScheduledRun>, KvError> {
+        let mut from = PENDING_RUN.key("");
+        let mut items = Vec::new();
+        let mut first_revision = None;
+        let mut unclaimed_counts: BTreeMap<String, usize> = BTreeMap::new();
         loop {
-            let page = self
-                .kv
-                .all(RangeQuery::new(KeyRange::between(from.clone(), end.clone())).limit(PAGE_RUNS_MAX))
-                .await?;
-            let oldest = *read_at.get_or_insert(page.revision);
-            let is_last = page.page.items.len() < PAGE_RUNS_MAX as usize;
-            for item in page.page.items {
+            let query = RangeQuery::new(PENDING_RUN.all().remaining_from(&from, false)).limit(PAGE_RUNS_MAX);
+            let read = self.kv.all(query).await?;
+            let read_revision = *first_revision.get_or_insert(read.revision);
+            let is_last = read.page.items.len() < PAGE_RUNS_MAX as usize;
+
+            for item in read.page.items {
                 from = [&item.key[..], b"\0"].concat().into();
-                let Some((name, _)) = parse_run_key(&item.key) else { continue };
-                let waiting = waiting.entry(name.clone()).or_default();
-                if *waiting >= UNCLAIMED_PER_SCHEDULE_MAX {
-                    from = from.max(key("open", &format!("{name}\x01")));
-                    continue;
+                if let Ok((name, _)) = parse_run_key(&item) {
+                    let unclaimed = unclaimed_counts.entry(name.to_owned()).or_default();
+                    if *unclaimed >= UNCLAIMED_PER_SCHEDULE_MAX {
+                        from = from.max(run_key(PENDING_RUN, name, i64::MAX));
+                        continue;
+                    }
+                    *unclaimed += usize::from(
+                        !PendingRunRecord::decode(&item).is_ok_and(|run| run.last_claim.is_some()),
+                    );
                 }
-                *waiting +=
-                    usize::from(decode(&item).is_some_and(|it: PendingRunState| it.running.is_none()));
                 items.push(item);
             }
             if is_last {
-                return self.decode_runs(&items, oldest).await;
+                return self.load_runs(None, &items, read_revision).await;
             }
         }
     }
 
-    /// Decodes the runs in `items`, which were read at revision `read_at` or later.
-    async fn decode_runs(&self, items: &[KeyValue], read_at: Revision) -> Result<Vec<ScheduledRun>, KvError> {
+    /// Loads the pending runs in `items`, which were read at `read_revision` or later.
+    async fn load_runs(
+        &self,
+        name: Option<&str>,
+        items: &[KeyValue],
+        read_revision: Revision,
+    ) -> Result<Listing<ScheduledRun>, KvError> {
         if items.is_empty() {
-            return Ok(Vec::new());
+            return Ok(Listing::default());
         }
-        let schedules: BTreeMap<_, _> = self.list().await?.into_iter().collect();
-        let run = |item: &KeyValue| {
-            let (name, fire_time_ms) = parse_run_key(&item.key)?;
-            let PendingRunState { next_ms, running, interruptions, interrupted_on } = decode(item)?;
-            let now = schedules.get(&name);
-            let (worker, schedule) = match running {
-                Some((worker, schedule)) => {
-                    let schedule = schedule.for_cluster(self.client.config().cluster);
-                    // A run whose worker dies while its schedule is paused is not retried.
-                    let pause = schedule.pause.or_else(|| now.and_then(|now| now.pause));
-                    (Some(worker), Schedule { pause, ..schedule })
-                }
-                None => (None, Schedule { next_ms, ..now?.clone() }),
-            };
-            let revision = item.modified;
-            Some(ScheduledRun {
-                name,
-                fire_time_ms,
-                schedule,
-                worker,
-                interruptions,
-                interrupted_on,
-                revision,
-                read_revision: read_at,
-            })
+
+        let (schedules, claims) =
+            tokio::try_join!(self.read_schedules(name), self.kv.all(RangeQuery::new(keys_of(CLAIM, name))))?;
+        let claims = claims.page.items.into_iter().map(|item| item.key).collect();
+        let mut runs = Listing { items: Vec::new(), undecodable: schedules.undecodable };
+        let schedules = schedules.items.into_iter().map(|(name, schedule, _)| (name, schedule)).collect();
+        for item in items {
+            runs.push(self.load_run(item, &schedules, &claims, read_revision).await)?;
+        }
+        Ok(runs)
+    }
+
+    async fn load_run(
+        &self,
+        item: &KeyValue,
+        schedules: &BTreeMap<String, Schedule>,
+        claims: &BTreeSet<Bytes>,
+        read_revision: Revision,
+    ) -> Result<Option<ScheduledRun>, KvError> {
+        let (name, fire_time_ms) = parse_run_key(item)?;
+        let PendingRunRecord { next_ms, last_claim } = PendingRunRecord::decode(item)?;
+        let Some(schedule) = schedules.get(name) else { return Ok(None) };
+        let mut run = ScheduledRun {
+            name: name.to_owned(),
+            fire_time_ms,
+            schedule: Schedule { next_ms, ..schedule.clone() },
+            worker: None,
+            task: StoredTask::default(),
+            is_cancelled: false,
+            revision: item.modified,
+            read_revision,
         };
-        Ok(items.iter().filter_map(run).collect())
-    }
+        let Some((worker, cluster)) = last_claim else { return Ok(Some(run)) };
 
-    /// Records that `worker` is not allowed to execute the run's command. The run expires unless another worker claims
-    /// it.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`KvError`] if the write fails or its outcome is unknown. The call is safe to retry.
-    pub async fn reject(&self, run: &ScheduledRun, worker: &str, now_ms: i64) -> Result<(), KvError> {
-        self.record_rejection(run, Op::put(rejection_key(run, worker), encode(&(now_ms, false))), worker)
-            .await
-    }
-
-    /// Records that `worker` has no capacity for the run. If no other worker claims the run, its outcome names this
-    /// worker. The record is deleted when `lease` expires.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`KvError`] if the write fails or its outcome is unknown. The call is safe to retry.
-    pub async fn defer(&self, run: &ScheduledRun, worker: &str, lease: &Lease) -> Result<(), KvError> {
-        let put_op = Op::put(rejection_key(run, worker), encode(&(self.client.wall_clock_ms(), true)));
-        self.record_rejection(run, put_op.with_lease(lease.id()), worker).await
-    }
-
-    async fn record_rejection(&self, run: &ScheduledRun, put_op: Op, worker: &str) -> Result<(), KvError> {
-        let first =
-            Transaction::new().when(Compare::absent(rejection_key(run, worker))).when(run.unchanged());
-        self.kv.transact(first.then(put_op)).await.map(drop)
-    }
-
-    /// Returns the workers' rejections of all pending runs.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
-    pub async fn rejections(&self) -> Result<Vec<DeclinedRunNotice>, KvError> {
-        self.rejections_with_prefix(key("refused", "")).await
-    }
-
-    /// Returns the workers' rejections of one run.
-    pub(crate) async fn rejections_of(&self, run: &ScheduledRun) -> Result<Vec<DeclinedRunNotice>, KvError> {
-        self.rejections_with_prefix(rejection_key(run, "")).await
-    }
-
-    async fn rejections_with_prefix(&self, key_prefix: Bytes) -> Result<Vec<DeclinedRunNotice>, KvError> {
-        let prefix = key("refused", "");
-        let all = self.kv.all(RangeQuery::new(KeyRange::prefix(key_prefix))).await?;
-        let rejected = |item: KeyValue| {
-            let mut parts = item.key[prefix.len()..].splitn(3, |byte| *byte == 0);
-            let mut text = || Some(String::from_utf8_lossy(parts.next()?).into_owned());
-            let (name, run, worker) = (text()?, text()?, text()?);
-            let (since_ms, is_full) = decode(&item)?;
-            Some(DeclinedRunNotice {
-                name,
-                fire_time_ms: parse_fire_time(run.as_bytes())?,
-                worker,
-                at_capacity: is_full,
-                since_ms,
-            })
-        };
-        Ok(all.page.items.into_iter().filter_map(rejected).collect())
+        // A run that was claimed before a backup may have finished since, even if its schedule has been resumed.
+        if cluster != self.client.config().cluster {
+            run.schedule.pause.get_or_insert(PauseReason::Restored);
+        }
+        if claims.contains(&run.key(CLAIM)) {
+            run.worker = Some(worker);
+        } else {
+            run.task = task_store(&self.kv, name, fire_time_ms).read().await?;
+            run.is_cancelled = self.kv.get(run.key(CANCELLATION)).await?.is_some();
+        }
+        Ok(Some(run))
     }
 
     /// Returns the lease of the worker that claimed the run, or `None` if the run is unclaimed or the lease has
@@ -240,7 +210,7 @@ impl ScheduleClient {
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
     pub async fn lease_of(&self, run: &ScheduledRun) -> Result<Option<ProducerId>, KvError> {
-        Ok(self.kv.get(run_key("alive", &run.name, run.fire_time_ms)).await?.and_then(|alive| alive.lease))
+        Ok(self.kv.get(run.key(CLAIM)).await?.and_then(|claim| claim.lease))
     }
 
     /// Claims a run for `worker`, whose liveness is tracked by `lease`. Returns `None` if another worker has claimed
@@ -249,72 +219,162 @@ impl ScheduleClient {
     /// # Errors
     ///
     /// Returns [`KvError`] if the write fails. If its outcome is unknown ([`KvError::outcome`]), call
-    /// [`ScheduleClient::lease_of`] to find out whether the claim succeeded. A claimed run whose command never starts
-    /// counts as interrupted when the lease expires.
+    /// [`ScheduleClient::lease_of`] to find out whether the claim succeeded. If so, abandon the run.
     pub async fn claim(
         &self,
         run: &ScheduledRun,
         worker: &str,
         lease: &Lease,
     ) -> Result<Option<ScheduledRun>, KvError> {
-        if run.worker.is_some() || run.schedule.pause.is_some() {
+        if run.worker.is_some() || run.schedule.pause.is_some() || run.is_over() {
             return Ok(None);
         }
-        let alive = Op::put(run_key("alive", &run.name, run.fire_time_ms), "").with_lease(lease.id());
-        let progress = PendingRunState {
-            next_ms: run.schedule.next_ms,
-            running: Some((worker.to_owned(), run.schedule.clone())),
-            interruptions: run.interruptions,
-            interrupted_on: run.interrupted_on.clone(),
-        };
-        let open = Op::put(run_key("open", &run.name, run.fire_time_ms), encode(&progress));
+
+        let last_claim = Some((worker.to_owned(), self.client.config().cluster));
+        let record = PendingRunRecord { next_ms: run.schedule.next_ms, last_claim };
         // Any client with write access can create a run, but the command always comes from the schedule.
-        let schedule = KeyRange::One(key("schedule", &run.name));
-        let same = Compare::Modified(schedule, CompareOp::Less, run.read_revision.plus(1));
-        let mut claim = Transaction::new().when(run.unchanged()).when(same).then(open).then(alive);
+        let definition = KeyRange::One(DEFINITION.key(&run.name));
+        let mut claim = Transaction::new()
+            .when(run.unchanged())
+            .when(Compare::Modified(definition, CompareOp::Less, run.read_revision.plus(1)))
+            .when(Compare::absent(run.key(CANCELLATION)))
+            .then(Op::put(run.key(PENDING_RUN), record.encode()))
+            .then(Op::put(run.key(CLAIM), "").with_lease(lease.id()))
+            .then(run.clear_rejections());
         if run.schedule.overlap != OverlappingRunPolicy::Allow {
-            // All earlier runs must have an outcome, so that none is still executing.
-            let before = KeyRange::between(
-                runs_prefix("open", &run.name),
-                run_key("open", &run.name, run.fire_time_ms),
-            );
-            claim = claim.when(Compare::Version(before, CompareOp::Equal, 0));
+            // Earlier runs go first. A later run can be executing if an operator has resolved this one.
+            claim = claim
+                .when(none_exists(run_keys(PENDING_RUN, &run.name, 0..run.fire_time_ms)))
+                .when(none_exists(CLAIM.range(&run.name)));
         }
-        let done = self.kv.transact(claim.then(run.clear_rejections())).await?;
-        let worker = Some(worker.to_owned());
-        Ok(done.failed_compare.is_none().then(|| ScheduledRun {
-            worker,
-            revision: done.revision,
-            ..run.clone()
-        }))
+
+        let done = self.kv.transact(claim).await?;
+        let claimed =
+            ScheduledRun { worker: Some(worker.to_owned()), revision: done.revision, ..run.clone() };
+        Ok(done.failed_compare.is_none().then_some(claimed))
     }
 
-    /// Records the outcome of a run that this worker has claimed. Returns `false` if the scheduler presumed the worker
-    /// dead and has already recorded an outcome.
+    /// Returns a call of the task of a run that was claimed with `lease`. Follow its actions, and then call
+    /// [`ScheduleClient::finish`] or [`ScheduleClient::abandon`].
+    #[must_use]
+    pub fn attempt(&self, run: &ScheduledRun, lease: &Lease) -> TaskAttempt {
+        let fire_time = format_fire_time(run.fire_time_ms);
+        let options = TaskOptions {
+            name: format!("{} at {fire_time}", run.name),
+            resolve_arguments: format!("cron resolve {} {fire_time} ", quote_for_shell(&run.name)),
+            worker: run.worker.clone().unwrap_or_default(),
+            policy: run.schedule.retry.policy(),
+            ..TaskOptions::default()
+        };
+        let is_claimed = Compare::Modified(KeyRange::One(run.key(CLAIM)), CompareOp::Equal, run.revision);
+        let is_held = Box::new(Transaction::new().when(is_claimed));
+        let lock = TaskLock::Borrowed { token: Token(run.revision.0), validity: lease.validity(), is_held };
+        TaskAttempt::new(options, task_store(&self.kv, &run.name, run.fire_time_ms), lock)
+    }
+
+    /// Moves a run that this worker has claimed to the history, with the current state of its task. Returns `false` if
+    /// the claim was lost, and the scheduler or another worker has taken over.
     ///
     /// # Errors
     ///
-    /// Returns [`KvError`] if the write fails or its outcome is unknown. The call is safe to retry.
-    pub async fn finish(&self, run: &ScheduledRun, outcome: ScheduledRunOutcome) -> Result<bool, KvError> {
-        let alive = Op::delete(KeyRange::One(run_key("alive", &run.name, run.fire_time_ms)));
-        let done = self
-            .kv
-            .transact(
-                run.record_outcome(Transaction::new(), &outcome).then(alive).then(run.clear_rejections()),
-            )
-            .await?;
-        Ok(done.failed_compare.is_none())
+    /// Returns [`KvError`] if a request fails or its outcome is unknown. The call is safe to retry.
+    pub async fn finish(&self, run: &ScheduledRun) -> Result<bool, KvError> {
+        let mut run = run.clone();
+        loop {
+            run.task = task_store(&self.kv, &run.name, run.fire_time_ms).read().await?;
+            let txn = self
+                .move_to_history(Transaction::new(), &run, SkipReason::Cancelled)
+                .then(Op::delete(KeyRange::One(run.key(CLAIM))))
+                .then(run.clear_rejections());
+            match self.kv.transact(txn).await?.failed_compare {
+                // An earlier worker has just recorded its outcome.
+                Some(failed) if failed.compare > 0 => {}
+                failed => return Ok(failed.is_none()),
+            }
+        }
     }
 
-    /// Releases a claimed run whose command this worker has stopped or never started. The scheduler then treats the run
-    /// as interrupted.
+    /// Extends a transaction to move a run to the history, provided that the run and then its task are unchanged.
+    /// `skip_reason` applies only if the task has never started.
+    pub(super) fn move_to_history(
+        &self,
+        txn: Transaction,
+        run: &ScheduledRun,
+        skip_reason: SkipReason,
+    ) -> Transaction {
+        let store = task_store(&self.kv, &run.name, run.fire_time_ms);
+        let record = if run.task.record.is_some() {
+            HistoryRecord::Started
+        } else {
+            HistoryRecord::Skipped(skip_reason)
+        };
+        let is_task_unchanged = run.task.record.is_some().then(|| store.is_unchanged(run.task.revision));
+        let txn = is_task_unchanged
+            .into_iter()
+            .fold(txn.when(run.unchanged()), Transaction::when)
+            .then(Op::delete(KeyRange::One(run.key(PENDING_RUN))))
+            .then(Op::delete(KeyRange::One(run.key(CANCELLATION))))
+            .then(Op::delete(KeyRange::prefix(run.key(REJECTION))))
+            .then(Op::put(run.key(HISTORY), record.encode()));
+
+        match &run.task.record {
+            Some(task) if task.is_done() => txn
+                .then(Op::put(LAST_SUCCESS.key(&run.name), Timestamp(run.fire_time_ms).encode()))
+                .then(Op::delete(run_keys(LAST_FAILURE, &run.name, 0..run.fire_time_ms.saturating_add(1)))),
+            _ if record == HistoryRecord::Skipped(SkipReason::Paused) => txn,
+            _ => mark_failure(txn, &run.name, run.fire_time_ms),
+        }
+    }
+
+    /// Releases the claim of a run whose command no longer runs. Another worker continues the run if its task has not
+    /// started, or if [`Schedule::retry`] permits that.
     ///
     /// # Errors
     ///
     /// Returns [`KvError`] if the write fails or its outcome is unknown. The call is safe to retry.
     pub async fn abandon(&self, run: &ScheduledRun) -> Result<(), KvError> {
-        let alive = Op::delete(KeyRange::One(run_key("alive", &run.name, run.fire_time_ms)));
-        self.kv.transact(Transaction::new().when(run.unchanged()).then(alive)).await.map(drop)
+        let release = Op::delete(KeyRange::One(run.key(CLAIM)));
+        self.kv.transact(Transaction::new().when(run.unchanged()).then(release)).await.map(drop)
+    }
+
+    /// Records an operator's decision about a run that has started. After [`TaskResolution::Again`], the run is pending
+    /// again.
+    ///
+    /// # Errors
+    ///
+    /// - [`ScheduleError::NotFound`] if the schedule does not exist.
+    /// - [`ScheduleError::Paused`] if the run is to run again, but its schedule is paused.
+    /// - [`ScheduleError::Task`] as for [`RunOnceBuilder::resolve`](crate::RunOnceBuilder::resolve). A run counts as
+    ///   running while a worker holds its claim.
+    /// - [`ScheduleError::Kv`] if a read fails.
+    pub async fn resolve(
+        &self,
+        name: &str,
+        fire_time_ms: i64,
+        resolution: TaskResolution,
+    ) -> Result<(), ScheduleError> {
+        const OPERATOR: &str = "an operator";
+
+        let (schedule, _) = self.find(name).await?;
+        let store = task_store(&self.kv, name, fire_time_ms);
+        let mut requeue = Vec::new();
+        if resolution == TaskResolution::Again {
+            if schedule.pause.is_some() {
+                return Err(ScheduleError::Paused(name.to_owned()));
+            }
+            let record = PendingRunRecord {
+                next_ms: schedule.next_ms,
+                last_claim: Some((OPERATOR.to_owned(), schedule.cluster)),
+            };
+            requeue.push(Op::put(store.key(PENDING_RUN), record.encode()));
+            requeue.extend([HISTORY, CANCELLATION].map(|kind| Op::delete(KeyRange::One(store.key(kind)))));
+        }
+
+        let task_name = format!("{name} at {}", format_fire_time(fire_time_ms));
+        let is_unclaimed = Transaction::new().when(Compare::absent(store.key(CLAIM)));
+        Ok(store
+            .resolve(&task_name, &store.read().await?, resolution, OPERATOR, is_unclaimed, requeue)
+            .await?)
     }
 
     /// Requests cancellation of all executing runs of a schedule, on any worker, and returns those runs. Each run gets
@@ -327,15 +387,9 @@ impl ScheduleClient {
     pub async fn cancel(&self, name: &str) -> Result<Vec<ScheduledRun>, ScheduleError> {
         self.find(name).await?;
         let mut running = Vec::new();
-        for run in self.pending_runs_of(name).await?.into_iter().filter(|run| run.worker.is_some()) {
-            let stop = Op::put(run_key("stop", name, run.fire_time_ms), "");
-            if self
-                .kv
-                .transact(Transaction::new().when(run.unchanged()).then(stop))
-                .await?
-                .failed_compare
-                .is_none()
-            {
+        for run in self.pending_runs(Some(name)).await?.into_complete()? {
+            let request = Transaction::new().when(run.unchanged()).then(Op::put(run.key(CANCELLATION), ""));
+            if run.worker.is_some() && self.kv.transact(request).await?.failed_compare.is_none() {
                 running.push(run);
             }
         }
@@ -348,9 +402,8 @@ impl ScheduleClient {
     ///
     /// Returns [`KvError`] if the watch cannot be opened, or fails.
     pub async fn cancelled(&self, run: &ScheduledRun) -> Result<(), KvError> {
-        let stop =
-            WatchRequest::new(KeyRange::One(run_key("stop", &run.name, run.fire_time_ms))).with_snapshot();
-        let mut watcher = self.kv.watch(stop).await?;
+        let request = WatchRequest::new(KeyRange::One(run.key(CANCELLATION))).with_snapshot();
+        let mut watcher = self.kv.watch(request).await?;
         loop {
             if let WatchEvent::Changed(change) = watcher.recv().await?
                 && change.current.value.is_some()
@@ -361,65 +414,6 @@ impl ScheduleClient {
     }
 }
 
-impl ScheduledRun {
-    pub(crate) fn unchanged(&self) -> Compare {
-        Compare::Modified(
-            KeyRange::One(run_key("open", &self.name, self.fire_time_ms)),
-            CompareOp::Equal,
-            self.revision,
-        )
-    }
-
-    /// Returns an op that deletes all workers' rejections for this run's schedule. A worker applies it when it claims
-    /// or finishes a run, so that stale rejections do not make later runs expire.
-    fn clear_rejections(&self) -> Op {
-        Op::delete(KeyRange::prefix(runs_prefix("refused", &self.name)))
-    }
-
-    /// Extends the transaction to requeue this run after its worker died, provided that the run is unchanged.
-    pub(crate) fn requeue(&self, txn: Transaction) -> Transaction {
-        let progress = PendingRunState {
-            interruptions: self.interruptions + 1,
-            interrupted_on: self.worker.clone(),
-            ..PendingRunState::new(self.schedule.next_ms)
-        };
-        txn.when(self.unchanged())
-            .then(Op::put(run_key("open", &self.name, self.fire_time_ms), encode(&progress)))
-    }
-
-    /// Extends the transaction to record this run's outcome, provided that the run is unchanged. A run whose command
-    /// has started before is recorded as interrupted, never as skipped.
-    pub(crate) fn record_outcome(&self, txn: Transaction, outcome: &ScheduledRunOutcome) -> Transaction {
-        let started_on = self.interrupted_on.clone().filter(|_| outcome.is_skip());
-        let interrupted = started_on.map(|worker| ScheduledRunOutcome::Interrupted { worker });
-        let outcome = interrupted.as_ref().unwrap_or(outcome);
-        let time = |kind| run_key(kind, &self.name, self.fire_time_ms);
-        let done = txn
-            .when(self.unchanged())
-            .then(Op::delete(KeyRange::One(time("open"))))
-            .then(Op::delete(KeyRange::One(time("stop"))))
-            .then(Op::delete(KeyRange::prefix(rejection_key(self, ""))))
-            .then(Op::put(time("done"), encode(outcome)));
-        match outcome {
-            ScheduledRunOutcome::Ran { code: 0, .. } => {
-                let done = done.then(Op::put(key("success", &self.name), encode(&self.fire_time_ms)));
-                clear_trouble(done, &self.name, self.fire_time_ms)
-            }
-            ScheduledRunOutcome::Paused => done,
-            _ => mark_trouble(done, &self.name, self.fire_time_ms),
-        }
-    }
-}
-
-/// Parses the schedule name and the fire time from the key of a pending run.
-fn parse_run_key(open: &[u8]) -> Option<(String, i64)> {
-    let mut parts = open.rsplitn(3, |byte| *byte == 0);
-    let fire_time_ms = parse_fire_time(parts.next()?)?;
-    let name = String::from_utf8_lossy(parts.next()?).into_owned();
-    (open == run_key("open", &name, fire_time_ms)).then_some((name, fire_time_ms))
-}
-
-/// Returns the key that records a worker's rejection of a run.
-fn rejection_key(run: &ScheduledRun, worker: &str) -> Bytes {
-    key("refused", &format!("{}\0{:016x}\0{worker}", run.name, run.fire_time_ms))
+fn format_fire_time(fire_time_ms: i64) -> String {
+    jiff::Timestamp::from_millisecond(fire_time_ms).map_or(fire_time_ms.to_string(), |time| time.to_string())
 }

@@ -1,22 +1,27 @@
-//! The scheduler. One worker at a time holds the lock `cron` and schedules for all workers. It creates a pending run
-//! for each fire time that has passed, and records the outcome of runs that no worker executes.
+//! The scheduler creates a pending run for each fire time that has passed, and moves the runs that no worker will
+//! execute to the history. One worker at a time holds the scheduler lock, and does this for all schedules.
+//!
+//! Every write compares what it depends on, so the lock only avoids conflicts. A client that changes a schedule first
+//! brings that schedule up to date without the lock.
 
 use std::collections::BTreeSet;
 
 use sequor_client::{
     Compare, CompareOp, KeyRange, KvError, Lock, LockBuilder, LockError, Op, RangeQuery, Transaction,
     protocol::Revision,
+    stored::{DecodeError, StoredValue},
 };
 
 use super::{
-    ScheduleClient, ScheduleError,
-    cron_expr::CronExprError,
-    key_layout::{
-        decode, encode, key, mark_trouble, next_fire_time_key, parse_fire_time, run_key, unchanged,
+    CronExprError, DeclinedRunNotice, HistoryRecord, PendingRunRecord, Schedule, ScheduleClient,
+    ScheduleError, ScheduledRun, SkipReason,
+    keys::{
+        HISTORY, NAMESPACE, NEXT_FIRE_TIME, PENDING_RUN, REJECTION, TASKS, mark_failure, parse_run_key,
+        run_key, run_keys, unchanged,
     },
-    schedule_definition::{InterruptedRunPolicy, LATE_THRESHOLD_MS, Schedule, ScheduledRunOutcome},
-    scheduled_run::{DeclinedRunNotice, PendingRunState, ScheduledRun},
+    schedule_definition::LATE_THRESHOLD_MS,
 };
+use crate::stored_types::Timestamp;
 
 /// Maximum number of scheduled runs that one transaction updates.
 const RUNS_PER_TXN_MAX: usize = 100;
@@ -29,12 +34,36 @@ pub struct SchedulerTickResult {
     /// The schedules whose fire times this process cannot compute, for example because it does not know their time
     /// zone.
     pub invalid: Vec<(String, CronExprError)>,
+    /// The keys that this process cannot decode. Their schedules or runs make no progress.
+    pub undecodable: Vec<DecodeError>,
+}
+
+impl SchedulerTickResult {
+    /// Keeps an error that affects only the schedule `name`, and returns any other error.
+    fn keep_error(&mut self, name: &str, error: ScheduleError) -> Result<(), ScheduleError> {
+        match error {
+            ScheduleError::CronExpr(error) => self.invalid.push((name.to_owned(), error)),
+            ScheduleError::Kv(KvError::Decode(error)) => self.undecodable.push(error),
+            error => return Err(error),
+        }
+        Ok(())
+    }
 }
 
 impl ScheduleClient {
     /// Returns a builder for the scheduler lock. Only its holder may call [`ScheduleClient::tick`].
     pub fn scheduler_lock(&self) -> LockBuilder {
-        self.client.lock("cron").allow_reserved_name()
+        // No schedule has an empty name, so only the ACL rule `cron *` covers this lock.
+        self.client.lock(NAMESPACE.lock_name("")).allow_reserved_name()
+    }
+
+    /// Returns whether a worker holds the scheduler lock.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
+    pub async fn has_scheduler(&self) -> Result<bool, KvError> {
+        Ok(!self.client.holders(&NAMESPACE.lock_name("")).await?.is_empty())
     }
 
     /// Runs one scheduler tick. For each fire time that has passed, creates a pending run or records why it is skipped.
@@ -45,27 +74,23 @@ impl ScheduleClient {
     /// Returns [`ScheduleError::Lock`] if the scheduler lock was lost, and [`ScheduleError::Kv`] if a read or write
     /// fails.
     pub async fn tick(&self, lock: &Lock, now_ms: i64) -> Result<SchedulerTickResult, ScheduleError> {
-        let schedules = self.list_with_revisions().await?;
-        self.reap_runs(lock, now_ms).await?;
-        let busy: BTreeSet<_> = self.next_runs().await?.into_iter().map(|run| run.name).collect();
-        let mut result = SchedulerTickResult::default();
-        for (name, mut schedule, mut revision) in schedules {
-            // If the stored next fire time is too far in the future, the clock has moved backward: roll the schedule
-            // back. Ignore a step of a few seconds, and differences in time zone data.
-            if schedule
-                .first_fire_time_after(now_ms + LATE_THRESHOLD_MS)
-                .is_ok_and(|next_ms| next_ms < schedule.next_ms)
-                && schedule.fires_at(schedule.next_ms)
-            {
-                match self.roll_back(lock, &name, schedule, revision, now_ms).await? {
-                    Some(rolled_back) => (schedule, revision) = rolled_back,
-                    None => continue,
-                }
+        let scheduler = Scheduler { schedules: self, lock: Some(lock), now_ms };
+        let schedules = self.read_schedules(None).await?;
+        let pending = self.next_runs().await?;
+        let undecodable = [schedules.undecodable, pending.undecodable].concat();
+        let mut result = SchedulerTickResult { undecodable, ..SchedulerTickResult::default() };
+        for runs in pending.items.chunk_by(|one, other| one.name == other.name) {
+            if let Err(error) = scheduler.reap_runs(runs).await {
+                result.keep_error(&runs[0].name, error)?;
             }
-            match self.create_runs(lock, &name, &mut schedule, revision, now_ms, busy.contains(&name)).await {
-                // A client with newer time zone data created this schedule. Continue with the other schedules.
-                Err(ScheduleError::CronExpr(error)) => result.invalid.push((name, error)),
-                opened => opened?,
+        }
+
+        let busy: BTreeSet<_> = self.next_runs().await?.items.into_iter().map(|run| run.name).collect();
+        for (name, mut schedule, revision) in schedules.items {
+            if let Err(error) =
+                scheduler.create_runs(&name, &mut schedule, revision, busy.contains(&name)).await
+            {
+                result.keep_error(&name, error)?;
             }
             if schedule.next_ms > now_ms {
                 result.next_ms =
@@ -75,198 +100,26 @@ impl ScheduleClient {
         Ok(result)
     }
 
-    /// Creates or skips a run for each elapsed fire time of one schedule, and advances its next fire time.
-    async fn create_runs(
+    /// Runs a tick for one schedule, and returns the schedule once nothing is left to do.
+    pub(super) async fn bring_up_to_date(
         &self,
-        lock: &Lock,
         name: &str,
-        schedule: &mut Schedule,
-        mut revision: Revision,
         now_ms: i64,
-        mut is_busy: bool,
-    ) -> Result<(), ScheduleError> {
-        if schedule.next_ms > now_ms {
-            return Ok(());
-        }
-        let started = self.runs_created_early(name, schedule.next_ms, now_ms, is_busy).await?;
-        while schedule.next_ms <= now_ms {
-            let mut txn = lock.transaction().when(unchanged(name, revision));
-            let mut last_skipped_ms = None;
-            for _ in 0..RUNS_PER_TXN_MAX {
-                let fire_time_ms = schedule.next_ms;
-                if fire_time_ms > now_ms {
-                    break;
-                }
-                schedule.next_ms = schedule.next_occurrence(fire_time_ms)?;
-                if started.contains(&fire_time_ms) {
-                    continue;
-                }
-                let time = |kind| run_key(kind, name, fire_time_ms);
-                txn = txn.then(match schedule.skip_reason(fire_time_ms, now_ms, is_busy) {
-                    Some(outcome) => {
-                        if outcome != ScheduledRunOutcome::Paused {
-                            last_skipped_ms = Some(fire_time_ms);
-                        }
-                        Op::put(time("done"), encode(&outcome))
-                    }
-                    None => {
-                        is_busy = true;
-                        Op::put(time("open"), encode(&PendingRunState::new(schedule.next_ms)))
-                    }
-                });
+    ) -> Result<(Schedule, Revision), ScheduleError> {
+        let scheduler = Scheduler { schedules: self, lock: None, now_ms };
+        loop {
+            let (mut schedule, revision) = self.find(name).await?;
+            let runs = self.pending_runs(Some(name)).await?.into_complete()?;
+            if scheduler.reap_runs(&runs).await? {
+                continue;
             }
-            let txn = last_skipped_ms.into_iter().fold(txn, |txn, at_ms| mark_trouble(txn, name, at_ms));
-            let txn = txn.then(Op::put(next_fire_time_key(name), encode(&schedule.next_ms)));
-            // The compare fails if a client changed or removed the schedule. The next tick handles that.
-            let Some(written) = self.commit(txn).await? else { break };
-            revision = written;
-        }
-        Ok(())
-    }
 
-    /// Recovers after the clocks were set too far ahead: undoes the scheduling decisions for future fire times and for
-    /// the latest past one. A run that has started does not start again. Returns `None` if a client changes the
-    /// schedule concurrently.
-    async fn roll_back(
-        &self,
-        lock: &Lock,
-        name: &str,
-        schedule: Schedule,
-        revision: Revision,
-        now_ms: i64,
-    ) -> Result<Option<(Schedule, Revision)>, ScheduleError> {
-        let unchanged = unchanged(name, revision);
-        let last_ms = schedule.last_fire_time(now_ms)?.unwrap_or(now_ms);
-        let premature = KeyRange::between(run_key("done", name, last_ms), run_key("done", name, i64::MAX));
-        let outcomes = self.kv.all(RangeQuery::new(premature)).await?.page.items;
-        let skipped = outcomes
-            .into_iter()
-            .filter(|item| decode(item).is_some_and(|past: ScheduledRunOutcome| past.is_skip()));
-        let skipped: Vec<_> = skipped.collect();
-        let is_last_skipped = skipped.first().is_some_and(|item| item.key == run_key("done", name, last_ms));
-        let next_ms = if is_last_skipped { last_ms } else { schedule.first_fire_time_after(now_ms)? };
-        let schedule = Schedule { next_ms, ..schedule };
-        let open = self.pending_runs_of(name).await?;
-        let is_waiting = |run: &&ScheduledRun| run.worker.is_none() && run.fire_time_ms > now_ms;
-        let waiting =
-            open.iter().filter(is_waiting).map(|run| (run_key("open", name, run.fire_time_ms), run.revision));
-        let to_delete: Vec<_> =
-            skipped.into_iter().map(|item| (item.key, item.modified)).chain(waiting).collect();
-        for chunk in to_delete.chunks(RUNS_PER_TXN_MAX) {
-            let mut txn = lock.transaction().when(unchanged.clone());
-            for (key, revision) in chunk {
-                let key = KeyRange::One(key.clone());
-                txn = txn.when(Compare::Modified(key.clone(), CompareOp::Equal, *revision));
-                txn = txn.then(Op::delete(key));
+            // A schedule whose fire times cannot be computed can still be replaced.
+            if schedule.next_ms > now_ms || schedule.first_fire_time_after(schedule.next_ms).is_err() {
+                return Ok((schedule, revision));
             }
-            if self.commit(txn).await?.is_none() {
-                return Ok(None);
-            }
+            scheduler.create_runs(name, &mut schedule, revision, !runs.is_empty()).await?;
         }
-        let put = Op::put(next_fire_time_key(name), encode(&next_ms));
-        let done = self.kv.transact(lock.transaction().when(unchanged).then(put)).await?;
-        Ok(done.failed_compare.is_none().then_some((schedule, done.revision)))
-    }
-
-    /// Returns the fire times from `from_ms` to `until_ms` whose runs were created early, while the clocks were ahead.
-    /// If `is_busy`, some of those runs may still be pending.
-    async fn runs_created_early(
-        &self,
-        name: &str,
-        from_ms: i64,
-        until_ms: i64,
-        is_busy: bool,
-    ) -> Result<BTreeSet<i64>, KvError> {
-        let times = |kind| {
-            RangeQuery::new(KeyRange::between(
-                run_key(kind, name, from_ms),
-                run_key(kind, name, until_ms + 1),
-            ))
-        };
-        // Read the pending runs first: a run that finishes in between then appears among the outcomes.
-        let open = if is_busy { self.kv.all(times("open")).await?.page.items } else { Vec::new() };
-        let outcomes = self.kv.all(times("done")).await?.page.items;
-        let started = outcomes
-            .iter()
-            .filter(|item| decode(item).is_some_and(|past: ScheduledRunOutcome| !past.is_skip()));
-        Ok(started
-            .chain(&open)
-            .filter_map(|item| parse_fire_time(&item.key[item.key.len() - 16..]))
-            .collect())
-    }
-
-    /// Handles the pending runs that no worker executes, because their worker died or they must be skipped. Each is
-    /// requeued or gets an outcome.
-    async fn reap_runs(&self, lock: &Lock, now_ms: i64) -> Result<(), ScheduleError> {
-        let open = self.next_runs().await?;
-        // If a schedule has a run that is executing or waiting for a retry, its next run may keep waiting.
-        let has_started = |run: &&ScheduledRun| run.worker.is_some() || run.interruptions > 0;
-        let started: BTreeSet<_> = open.iter().filter(has_started).map(|run| &run.name).collect();
-        let mut alive = BTreeSet::new();
-        if !started.is_empty() {
-            let all = self.kv.all(RangeQuery::new(KeyRange::prefix(key("alive", ""))).keys_only()).await?;
-            alive.extend(all.page.items.into_iter().map(|item| item.key));
-        }
-        let mut paused = Vec::new();
-        for run in &open {
-            if let Some(worker) = run.worker.clone() {
-                let liveness_key = run_key("alive", &run.name, run.fire_time_ms);
-                if alive.contains(&liveness_key) {
-                    continue;
-                }
-                let worker_dead = lock.transaction().when(Compare::absent(liveness_key));
-                let stop = run_key("stop", &run.name, run.fire_time_ms);
-                let should_retry = run.schedule.interrupted == InterruptedRunPolicy::Again
-                    && run.schedule.pause.is_none()
-                    && self.kv.get(stop.clone()).await?.is_none();
-                let txn = match should_retry {
-                    true => run.requeue(worker_dead.when(Compare::absent(stop))),
-                    false => run.record_outcome(worker_dead, &ScheduledRunOutcome::Interrupted { worker }),
-                };
-                self.commit(txn).await?;
-            } else if run.schedule.pause.is_some() {
-                paused.push(run);
-            } else if !started.contains(&run.name)
-                && run.schedule.should_skip_unclaimed(run.fire_time_ms, now_ms)
-            {
-                self.skip_unclaimed(lock, run).await?;
-            }
-        }
-        for chunk in paused.chunks(RUNS_PER_TXN_MAX) {
-            let skip = chunk
-                .iter()
-                .fold(lock.transaction(), |txn, run| run.record_outcome(txn, &ScheduledRunOutcome::Paused));
-            self.commit(skip).await?;
-        }
-        Ok(())
-    }
-
-    /// Skips the unclaimed runs of a paused schedule. Returns `false` if the schedule changed after `revision`, or if
-    /// one of the runs changed concurrently.
-    pub(crate) async fn skip_paused_runs(&self, name: &str, revision: Revision) -> Result<bool, KvError> {
-        let (mut waiting, mut is_skipped) = (self.pending_runs_of(name).await?, true);
-        waiting.retain(|run| run.worker.is_none());
-        for chunk in waiting.chunks(RUNS_PER_TXN_MAX) {
-            let same = Transaction::new().when(unchanged(name, revision));
-            let skip =
-                chunk.iter().fold(same, |txn, run| run.record_outcome(txn, &ScheduledRunOutcome::Paused));
-            is_skipped &= self.kv.transact(skip).await?.failed_compare.is_none();
-        }
-        Ok(is_skipped)
-    }
-
-    /// Skips a run that no worker has claimed. If workers rejected the run only because they are not allowed to execute
-    /// its command, the run waits until it expires instead.
-    async fn skip_unclaimed(&self, lock: &Lock, run: &ScheduledRun) -> Result<(), ScheduleError> {
-        let rejections = self.rejections_of(run).await?;
-        let full: Vec<_> =
-            rejections.iter().filter(|it| it.at_capacity).map(|it| it.worker.clone()).collect();
-        if full.is_empty() && !rejections.is_empty() {
-            return Ok(());
-        }
-        self.commit(run.record_outcome(lock.transaction(), &ScheduledRunOutcome::Unclaimed { full }))
-            .await
-            .map(drop)
     }
 
     /// Expires each run that a worker rejected and that no other worker claimed within `timeout_ms` milliseconds. A run
@@ -277,11 +130,11 @@ impl ScheduleClient {
     /// Returns [`ScheduleError::Lock`] if the scheduler lock was lost, and [`ScheduleError::Kv`] if a read or write
     /// fails.
     pub async fn expire(&self, lock: &Lock, now_ms: i64, timeout_ms: i64) -> Result<(), ScheduleError> {
-        let rejections = self.rejections().await?;
+        let rejections = self.rejections(None).await?.items;
         if rejections.iter().all(|rejected| rejected.at_capacity || now_ms - rejected.since_ms < timeout_ms) {
             return Ok(());
         }
-        let open = self.next_runs().await?;
+        let open = self.next_runs().await?.items;
         let running: BTreeSet<_> =
             open.iter().filter(|run| run.worker.is_some()).map(|run| &run.name).collect();
         for run in open.iter().filter(|run| !running.contains(&run.name)) {
@@ -294,22 +147,197 @@ impl ScheduleClient {
                 continue;
             }
             let rejected_by = by.into_iter().map(|rejected| rejected.worker.clone()).collect();
-            self.commit(
-                run.record_outcome(lock.transaction(), &ScheduledRunOutcome::Expired { rejected_by }),
-            )
-            .await?;
+            Scheduler { schedules: self, lock: Some(lock), now_ms }
+                .close(run, SkipReason::Expired { rejected_by })
+                .await?;
         }
         Ok(())
+    }
+}
+
+/// Makes the decisions of one tick.
+struct Scheduler<'a> {
+    schedules: &'a ScheduleClient,
+    lock: Option<&'a Lock>,
+    now_ms: i64,
+}
+
+impl Scheduler<'_> {
+    /// Creates or skips a run for each elapsed fire time of one schedule, and advances its next fire time.
+    async fn create_runs(
+        &self,
+        name: &str,
+        schedule: &mut Schedule,
+        mut revision: Revision,
+        mut is_busy: bool,
+    ) -> Result<(), ScheduleError> {
+        let now_ms = self.now_ms;
+        // If the stored next fire time is too far in the future, the clock has moved backward: roll the schedule
+        // back. Ignore a step of a few seconds, and differences in time zone data.
+        let expected_ms = schedule.first_fire_time_after(now_ms + LATE_THRESHOLD_MS);
+        if expected_ms.is_ok_and(|next_ms| next_ms < schedule.next_ms) && schedule.fires_at(schedule.next_ms)
+        {
+            let Some(written) = self.roll_back(name, schedule, revision).await? else { return Ok(()) };
+            revision = written;
+        }
+        if schedule.next_ms > now_ms {
+            return Ok(());
+        }
+
+        let started = self.runs_created_early(name, schedule.next_ms, is_busy).await?;
+        while schedule.next_ms <= now_ms {
+            let mut txn = self.transaction().when(unchanged(name, revision));
+            let mut last_skipped_ms = None;
+            for _ in 0..RUNS_PER_TXN_MAX {
+                let fire_time_ms = schedule.next_ms;
+                if fire_time_ms > now_ms {
+                    break;
+                }
+                schedule.next_ms = schedule.next_occurrence(fire_time_ms)?;
+                if started.contains(&fire_time_ms) {
+                    continue;
+                }
+                let key = |kind| run_key(kind, name, fire_time_ms);
+                txn = txn.then(match schedule.skip_reason(fire_time_ms, now_ms, is_busy) {
+                    Some(reason) => {
+                        if reason != SkipReason::Paused {
+                            last_skipped_ms = Some(fire_time_ms);
+                        }
+                        Op::put(key(HISTORY), HistoryRecord::Skipped(reason).encode())
+                    }
+                    None => {
+                        is_busy = true;
+                        let record = PendingRunRecord { next_ms: schedule.next_ms, last_claim: None };
+                        Op::put(key(PENDING_RUN), record.encode())
+                    }
+                });
+            }
+            let txn = last_skipped_ms.into_iter().fold(txn, |txn, at_ms| mark_failure(txn, name, at_ms));
+            let txn = txn.then(Op::put(NEXT_FIRE_TIME.key(name), Timestamp(schedule.next_ms).encode()));
+            // The compare fails if a client changed or removed the schedule. The next tick handles that.
+            let Some(written) = self.commit(txn).await? else { break };
+            revision = written;
+        }
+        Ok(())
+    }
+
+    /// Recovers after the clocks were set too far ahead: undoes the scheduling decisions for future fire times and for
+    /// the latest past one. A run that has started does not start again. Returns `None` if a client changes the
+    /// schedule concurrently.
+    async fn roll_back(
+        &self,
+        name: &str,
+        schedule: &mut Schedule,
+        revision: Revision,
+    ) -> Result<Option<Revision>, ScheduleError> {
+        let last_ms = schedule.last_fire_time(self.now_ms)?.unwrap_or(self.now_ms);
+        let premature = RangeQuery::new(run_keys(HISTORY, name, last_ms..i64::MAX));
+        let mut to_delete = Vec::new();
+        for item in self.schedules.kv.all(premature).await?.page.items {
+            if HistoryRecord::decode(&item)? != HistoryRecord::Started {
+                to_delete.push((item.key, item.modified));
+            }
+        }
+        let is_last_skipped =
+            to_delete.first().is_some_and(|(key, _)| *key == run_key(HISTORY, name, last_ms));
+        schedule.next_ms =
+            if is_last_skipped { last_ms } else { schedule.first_fire_time_after(self.now_ms)? };
+
+        let pending = self.schedules.pending_runs(Some(name)).await?.into_complete()?;
+        let waiting = pending.iter().filter(|run| !has_started(run) && run.fire_time_ms > self.now_ms);
+        to_delete.extend(waiting.map(|run| (run.key(PENDING_RUN), run.revision)));
+        for chunk in to_delete.chunks(RUNS_PER_TXN_MAX) {
+            let mut txn = self.transaction().when(unchanged(name, revision));
+            for (key, revision) in chunk {
+                let key = KeyRange::One(key.clone());
+                txn = txn.when(Compare::Modified(key.clone(), CompareOp::Equal, *revision));
+                txn = txn.then(Op::delete(key));
+            }
+            if self.commit(txn).await?.is_none() {
+                return Ok(None);
+            }
+        }
+
+        let put = Op::put(NEXT_FIRE_TIME.key(name), Timestamp(schedule.next_ms).encode());
+        self.commit(self.transaction().when(unchanged(name, revision)).then(put)).await
+    }
+
+    /// Returns the elapsed fire times from `from_ms` on whose runs were created early, while the clocks were ahead. If
+    /// `is_busy`, some of those runs may still be pending.
+    async fn runs_created_early(
+        &self,
+        name: &str,
+        from_ms: i64,
+        is_busy: bool,
+    ) -> Result<BTreeSet<i64>, KvError> {
+        let read =
+            |kind| self.schedules.kv.all(RangeQuery::new(run_keys(kind, name, from_ms..self.now_ms + 1)));
+        // Read the pending runs first: a run that finishes in between then appears among the tasks.
+        let pending = if is_busy { read(PENDING_RUN).await?.page.items } else { Vec::new() };
+        let tasks = read(TASKS.record).await?.page.items;
+        pending.iter().chain(&tasks).map(|item| Ok(parse_run_key(item)?.1)).collect()
+    }
+
+    /// Moves those pending runs of one schedule to the history that are over or must be skipped. Returns whether it has
+    /// found any.
+    async fn reap_runs(&self, runs: &[ScheduledRun]) -> Result<bool, ScheduleError> {
+        // If a run is executing or waiting for a retry, the next run may keep waiting.
+        let may_wait = runs.iter().any(has_started);
+        let mut has_found = false;
+        let mut paused = Vec::new();
+        for run in runs.iter().filter(|run| run.worker.is_none()) {
+            let is_paused = run.schedule.pause.is_some();
+            if is_paused && !has_started(run) {
+                paused.push(run);
+            } else if is_paused || run.is_over() {
+                has_found = true;
+                self.close(run, SkipReason::Cancelled).await?;
+            } else if !may_wait && run.schedule.should_skip_unclaimed(run.fire_time_ms, self.now_ms) {
+                has_found |= self.skip_unclaimed(run).await?;
+            }
+        }
+
+        for chunk in paused.chunks(RUNS_PER_TXN_MAX) {
+            let skip = |txn, run| self.schedules.move_to_history(txn, run, SkipReason::Paused);
+            self.commit(chunk.iter().copied().fold(self.transaction(), skip)).await?;
+        }
+        Ok(has_found || !paused.is_empty())
+    }
+
+    /// Skips a run that no worker has claimed. If workers rejected the run only because they are not allowed to execute
+    /// its command, the run waits until it expires instead, and the result is `false`.
+    async fn skip_unclaimed(&self, run: &ScheduledRun) -> Result<bool, ScheduleError> {
+        let rejections =
+            self.schedules.rejections_in(KeyRange::prefix(run.key(REJECTION))).await?.into_complete()?;
+        let full: Vec<_> =
+            rejections.iter().filter(|it| it.at_capacity).map(|it| it.worker.clone()).collect();
+        if full.is_empty() && !rejections.is_empty() {
+            return Ok(false);
+        }
+        self.close(run, SkipReason::Unclaimed { full }).await.map(|()| true)
+    }
+
+    /// Moves a run to the history, unless it has changed. `skip_reason` applies only if its task has never started.
+    async fn close(&self, run: &ScheduledRun, skip_reason: SkipReason) -> Result<(), ScheduleError> {
+        self.commit(self.schedules.move_to_history(self.transaction(), run, skip_reason)).await.map(drop)
+    }
+
+    fn transaction(&self) -> Transaction {
+        self.lock.map_or_else(Transaction::new, Lock::transaction)
     }
 
     /// Commits a scheduler transaction and returns its revision. Returns `None` if the run or its schedule changed
     /// concurrently.
     async fn commit(&self, txn: Transaction) -> Result<Option<Revision>, ScheduleError> {
-        let done = self.kv.transact(txn).await?;
+        let done = self.schedules.kv.transact(txn).await?;
         match done.failed_compare {
             // The first compare checks the scheduler lock.
-            Some(unmet) if unmet.compare == 0 => Err(LockError::Lost.into()),
+            Some(unmet) if unmet.compare == 0 && self.lock.is_some() => Err(LockError::Lost.into()),
             unmet => Ok(unmet.is_none().then_some(done.revision)),
         }
     }
+}
+
+fn has_started(run: &ScheduledRun) -> bool {
+    run.worker.is_some() || run.task.record.is_some()
 }

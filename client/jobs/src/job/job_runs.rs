@@ -1,23 +1,18 @@
 //! Lists and purges job runs. Each run has a summary key that holds its state.
 //!
-//! ```text
-//!   \0runs\0JOB\0RUN\0      -> (time, state, worker)     written with each event of the run
-//! ```
-//!
-//! The events and results of a complete run can be purged. The list of its finished steps is kept, so that a restart
-//! does not run them again.
+//! The history and the results of a complete run can be purged. Its steps stay done, so a restart does not run them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use sequor_client::{
-    Client, Compare, CompareOp, KeyRange, KeyValue, KvError, Op, RangeQuery, Transaction, protocol::Revision,
-    reserved_keys::reserved_prefix,
+    Client, Compare, CompareOp, KeyRange, KvError, Op, RangeQuery, Transaction,
+    protocol::Revision,
+    stored::{KeyKind, StoredValue},
 };
 use serde::{Deserialize, Serialize};
 
-use super::{JobRunHandle, StepEvent};
-use crate::job_event_log::JobLedgerEntry;
+use super::keys::{CANCELLATION, HISTORY, NAMESPACE, RUN, TASKS, lock_name, step_keys};
+use crate::stored_types::parse_key;
 
 /// The state of a job run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,29 +31,25 @@ pub enum JobRunState {
     },
     /// All steps are done.
     Complete {
-        /// The name of each step and the size of its result in bytes.
-        steps: Vec<(String, u64)>,
+        /// The names of the steps.
+        steps: Vec<String>,
         /// A digest of the job definition that was passed to `JobStepRunner::complete`.
         content: u64,
-        /// Whether the run's events and results were purged, so that only this summary remains.
+        /// Whether the run's history and results were purged.
         is_purged: bool,
     },
 }
 
-impl JobRunState {
-    /// Returns the state of a run after this event.
-    pub(super) fn after_event(event: &StepEvent) -> Self {
-        let step = event.step().to_owned();
-        match event {
-            StepEvent::Failed { reason, .. } => Self::Failed { step, reason: reason.clone() },
-            StepEvent::Unknown { reason, .. } => {
-                Self::Failed { step, reason: format!("{reason}; its outcome is unknown") }
-            }
-            StepEvent::Started { .. } | StepEvent::Done { .. } | StepEvent::Reset { .. } => {
-                Self::InProgress { step }
-            }
-        }
-    }
+/// The stored summary of a run. It is written with each change of a step, and when the run completes.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct JobRunRecord {
+    pub(crate) at_ms: i64,
+    pub(crate) state: JobRunState,
+    pub(crate) worker: String,
+}
+
+impl StoredValue for JobRunRecord {
+    const FORMAT: u8 = 1;
 }
 
 /// The summary of a job run, as returned by [`runs`].
@@ -68,7 +59,7 @@ pub struct JobRunSummary {
     pub job: String,
     /// The ID of the run.
     pub id: String,
-    /// The time of the last event, in milliseconds since the Unix epoch, by the worker's clock.
+    /// The time of the last event, in milliseconds since the Unix epoch.
     pub at_ms: i64,
     /// The state of the run.
     pub state: JobRunState,
@@ -93,51 +84,38 @@ impl JobRunSummary {
 ///
 /// # Errors
 ///
-/// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+/// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
+/// [`KvError::Decode`] if a stored value cannot be decoded.
 pub async fn runs(client: &Client, job: Option<&str>) -> Result<Vec<JobRunSummary>, KvError> {
-    runs_with_prefix(client, &job.map(|job| format!("{job}\0")).unwrap_or_default()).await
-}
-
-/// Returns the runs of all jobs whose names start with a prefix, ordered by their last update, oldest first.
-///
-/// # Errors
-///
-/// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
-pub async fn runs_with_prefix(client: &Client, prefix: &str) -> Result<Vec<JobRunSummary>, KvError> {
     let kv = client.kv();
-    let all = async |kind: &str| {
-        let keys = KeyRange::prefix(format!("\0{kind}\0{prefix}"));
-        Ok::<_, KvError>(kv.all(RangeQuery::new(keys)).await?.page.items)
-    };
-    let (runs, stops) = (all("runs").await?, all("stop").await?);
-    let locks = format!("run/{}", prefix.replace('\0', "/"));
-    let holders: BTreeMap<_, _> = client.held_locks(&locks).await?.into_iter().collect();
-    let run = |item: &KeyValue| {
-        let names = &item.key[b"\0runs\0".len()..];
-        let mut names = names.split(|byte| *byte == 0).map(|name| String::from_utf8_lossy(name).into_owned());
-        let (job, id) = (names.next()?, names.next()?);
-        let steps = JobRunHandle::new(client, &job, &id);
-        let (at_ms, state, last_worker) = postcard::from_bytes(item.value.as_ref()?).ok()?;
-        let holder = holders.get(&steps.lock_name());
-        let worker = holder.map(|holder| String::from_utf8_lossy(&holder.value).into_owned());
-        let is_cancelled = stops.iter().any(|stop| stop.key == steps.cancel_key());
-        Some(JobRunSummary {
-            job,
-            id,
-            at_ms,
-            state,
-            worker,
-            last_worker,
-            is_cancelled,
+    let read = |kind: KeyKind| kv.all(RangeQuery::new(job.map_or(kind.all(), |job| kind.range(job))));
+    let items = read(RUN).await?.page.items;
+    let cancelled: BTreeSet<_> =
+        read(CANCELLATION).await?.page.items.into_iter().map(|item| item.key).collect();
+    let lock_prefix = job.map_or(NAMESPACE.lock_name(""), |job| lock_name(job, ""));
+    let holders: BTreeMap<_, _> = client.held_locks(&lock_prefix).await?.into_iter().collect();
+
+    let mut runs = Vec::new();
+    for item in &items {
+        let (job, id) = parse_key(item)?;
+        let record = JobRunRecord::decode(item)?;
+        let holder = holders.get(&lock_name(job, id));
+        runs.push(JobRunSummary {
+            job: job.to_owned(),
+            id: id.to_owned(),
+            at_ms: record.at_ms,
+            state: record.state,
+            worker: holder.map(|holder| String::from_utf8_lossy(&holder.value).into_owned()),
+            last_worker: record.worker,
+            is_cancelled: cancelled.contains(&CANCELLATION.subkey(job, id)),
             revision: item.modified,
-        })
-    };
-    let mut runs: Vec<_> = runs.iter().filter_map(run).collect();
+        });
+    }
     runs.sort_unstable_by_key(|run| run.revision);
     Ok(runs)
 }
 
-/// Purges the events and results of a job's complete runs, except for the `kept` most recent ones. The runs stay
+/// Purges the history and results of a job's complete runs, except for the `kept` most recent ones. The runs stay
 /// complete. Returns the number of runs purged.
 ///
 /// # Errors
@@ -145,71 +123,24 @@ pub async fn runs_with_prefix(client: &Client, prefix: &str) -> Result<Vec<JobRu
 /// Returns a [`KvError`] if a request is rejected or times out, or if the client is closed. Some runs may have been
 /// purged; it is safe to retry.
 pub async fn purge_runs(client: &Client, job: &str, kept: usize) -> Result<u64, KvError> {
+    let mut complete = runs(client, Some(job)).await?;
+    complete.retain(|run| matches!(run.state, JobRunState::Complete { is_purged: false, .. }));
+
+    let kv = client.kv();
     let mut purged = 0;
-    let is_complete = |run: &JobRunSummary| matches!(run.state, JobRunState::Complete { .. });
-    let is_kept = |run: &JobRunSummary| matches!(run.state, JobRunState::Complete { is_purged: false, .. });
-    for run in runs(client, Some(job)).await?.into_iter().rev().filter(is_complete).skip(kept).filter(is_kept)
-    {
-        purged += u64::from(JobRunHandle::new(client, job, run.id).purge().await?);
+    // A worker that has restarted a run may need its results.
+    for mut run in complete.into_iter().rev().skip(kept).filter(|run| run.worker.is_none()) {
+        if let JobRunState::Complete { is_purged, .. } = &mut run.state {
+            *is_purged = true;
+        }
+        let record = JobRunRecord { at_ms: run.at_ms, state: run.state, worker: run.last_worker };
+        let key = RUN.subkey(job, &run.id);
+        let txn = Transaction::new()
+            .when(Compare::Modified(KeyRange::One(key.clone()), CompareOp::Equal, run.revision))
+            .then(Op::delete(step_keys(HISTORY, job, &run.id)))
+            .then(Op::delete(step_keys(TASKS.result, job, &run.id)))
+            .then(Op::put(key, record.encode()));
+        purged += u64::from(kv.transact(txn).await?.failed_compare.is_none());
     }
     Ok(purged)
-}
-
-impl JobRunHandle {
-    /// Purges the run's events and results if it is complete and its lock is free. The run stays complete. Returns
-    /// whether it was purged.
-    pub(super) async fn purge(&self) -> Result<bool, KvError> {
-        let kv = self.client().kv();
-        let Some(item) = kv.get(self.summary_key()).await? else { return Ok(false) };
-        let summary =
-            item.value.and_then(|value| postcard::from_bytes::<(i64, JobRunState, String)>(&value).ok());
-        let Some((at_ms, JobRunState::Complete { steps, content, .. }, worker)) = summary else {
-            return Ok(false);
-        };
-        let unchanged = Compare::Modified(KeyRange::One(self.summary_key()), CompareOp::Equal, item.modified);
-        // Purge only if the run is unlocked: a worker may have restarted it and depend on its events.
-        let is_unlocked = Compare::Version(
-            KeyRange::prefix(reserved_prefix("lock", &self.lock_name())),
-            CompareOp::Equal,
-            0,
-        );
-        let txn = Transaction::new()
-            .when(unchanged)
-            .when(is_unlocked)
-            .then(Op::delete(KeyRange::prefix(self.prefix())))
-            .then(self.put_state(at_ms, &JobRunState::Complete { steps, content, is_purged: true }, &worker));
-        Ok(kv.transact(txn).await?.failed_compare.is_none())
-    }
-
-    /// Returns the time of the last update and the state of the run.
-    pub(super) async fn read_state(&self) -> Result<Option<(i64, JobRunState)>, KvError> {
-        let found = self.client().kv().get(self.summary_key()).await?;
-        Ok(found.and_then(|item| postcard::from_bytes(item.value.as_ref()?).ok()))
-    }
-
-    /// Returns the events that remain of a purged run: one per finished step. Empty if the run is not purged.
-    pub(super) async fn purged_events(&self) -> Result<Vec<JobLedgerEntry<StepEvent>>, KvError> {
-        let Some(item) = self.client().kv().get(self.summary_key()).await? else { return Ok(Vec::new()) };
-        let state = item.value.as_ref().and_then(|value| postcard::from_bytes(value).ok());
-        let Some((at_ms, JobRunState::Complete { steps, is_purged: true, .. })) = state else {
-            return Ok(Vec::new());
-        };
-        let done = |(step, truncated_bytes)| {
-            let event = StepEvent::Done { step, result: Bytes::new(), truncated_bytes };
-            JobLedgerEntry { at_ms, revision: item.modified, event }
-        };
-        Ok(steps.into_iter().map(done).collect())
-    }
-
-    /// Returns the key that holds the state of the run.
-    pub(super) fn summary_key(&self) -> Bytes {
-        self.key("runs")
-    }
-
-    /// Returns the op that writes the state of the run.
-    pub(super) fn put_state(&self, at_ms: i64, state: &JobRunState, worker: &str) -> Op {
-        let value =
-            postcard::to_stdvec(&(at_ms, state, worker)).expect("a run state serializes with postcard");
-        Op::put(self.summary_key(), value)
-    }
 }

@@ -2,6 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use bytes::Bytes;
 use sequor_client::{
     KvError, LeaseValidity, LockError, SharedLeaseLock, Transaction,
     protocol::{Rejection, Revision, Token},
@@ -9,25 +10,20 @@ use sequor_client::{
 use tokio::time::{Instant, sleep};
 
 use super::{
-    CheckOutcome, RunOnceBuilder, RunOnceError, RunOnceOutput, TaskAction, TaskResult, UnknownOutcome,
-    WorkOutcome,
-    task_lock::TaskLock,
-    task_store::{StoredResult, StoredState, StoredTask, TaskRecord, TaskStore},
+    CheckOutcome, StoredResult, StoredState, StoredTask, TaskAction, TaskError, TaskLock, TaskOptions,
+    TaskOutput, TaskRecord, TaskResult, TaskStore, UnknownOutcome, WorkOutcome, retry_policy::RetryStep,
+    task_options::truncated, task_record::INTERRUPTED_REASON,
 };
-use crate::{CHUNKED_VALUE_BYTES_MAX, RetryPolicy, RetryStep};
+use crate::CHUNKED_VALUE_BYTES_MAX;
 
-/// How long a worker tries to record a success while the cluster is unreachable.
+/// How long a worker tries to record a success while the cluster is unreachable, unless it holds its lock for longer.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a worker that has lost its lock tries to record a failure. Without the record, the outcome is unknown too.
 const LATE_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a failed write is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Maximum stored length in bytes of a failure's reason, and of the name of the work.
-const TEXT_BYTES_MAX: usize = 300;
-/// The reason of an attempt that never reported its end.
-pub(super) const WORKER_LOST_REASON: &str = "its worker died or lost the lock";
 
-/// One call of a task that is not done. Holds the task's lock.
+/// One call of a task that is not done. Holds the task's lock, or uses that of its job run or scheduled run.
 ///
 /// Call [`next_action`](Self::next_action), and follow each [`TaskAction`] until you get `Return`, `Fail` or an error.
 /// Then call [`release`](Self::release).
@@ -39,79 +35,50 @@ pub(super) const WORKER_LOST_REASON: &str = "its worker died or lost the lock";
 /// - Stop the work if [`validity`](Self::validity) reports that the lock is lost. If it cannot be stopped, report its
 ///   outcome anyway.
 #[derive(Debug)]
-pub struct RunOnceAttempt {
-    options: RunOnceBuilder,
+pub struct TaskAttempt {
+    options: TaskOptions,
     lock: TaskLock,
     store: TaskStore,
-    policy: RetryPolicy,
-    /// Until when the call may wait.
-    deadline: Option<Instant>,
     /// The task as this call last read or wrote it.
     task: StoredTask,
     /// The remaining steps for `task`. `None` if the task must be read again.
     plan: Option<VecDeque<RetryStep>>,
-    /// Set while this call's work runs: the record that its start replaced, if any.
-    replaced: Option<StoredTask>,
+    /// Set while this call's work runs: the record that its start replaced, if any, and when it started.
+    started: Option<(Option<TaskRecord>, Instant)>,
     /// When this call recorded an outcome, in cluster time.
     ended_ms: Option<i64>,
 }
 
-fn truncated(text: &str) -> String {
-    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
-}
-
-fn running_record(options: &RunOnceBuilder, token: Token) -> TaskRecord {
-    TaskRecord {
-        state: StoredState::Running,
-        at_ms: options.client.wall_clock_ms(),
-        work: truncated(&options.work),
-        fingerprint: options.fingerprint(),
-        worker: truncated(&options.worker),
-        token: token.0,
-        retention: options.retention,
-        expire_after: options.expire_after,
-    }
-}
-
-impl RunOnceAttempt {
+impl TaskAttempt {
     /// Acquires the lock of a task that does not exist and records its start, in one transaction. Returns `None` if
     /// that does not succeed.
-    pub(super) async fn start_new_task(
-        options: &RunOnceBuilder,
-        policy: RetryPolicy,
-        deadline: Option<Instant>,
+    pub(crate) async fn start_new_task(
+        options: &TaskOptions,
+        store: &TaskStore,
+        lock_name: &str,
+        ttl: Duration,
     ) -> Option<Self> {
-        let (store, record) = (options.store(), running_record(options, Token(0)));
+        let client = store.kv.client();
+        let record = options.running_record(None, Token(0), client.wall_clock_ms());
         let start = Transaction::new().when(store.is_unchanged(Revision(0)));
-        let start = store.record_ops(Some(&record)).into_iter().fold(start, Transaction::then);
+        let start = store.record_ops(Revision(0), Some(&record)).into_iter().fold(start, Transaction::then);
+        let undo = store.record_ops(Revision(0), None);
         let holder = options.worker.clone().into();
-        let undo = store.record_ops(None).into();
-        let lock = SharedLeaseLock::try_acquire(
-            &options.client,
-            &store.lock_name(),
-            holder,
-            options.ttl,
-            start,
-            undo,
-        )
-        .await?;
+        let lock = SharedLeaseLock::try_acquire(client, lock_name, holder, ttl, start, undo).await?;
+
         let token = lock.token().0;
         let task = StoredTask { record: Some(TaskRecord { token, ..record }), revision: Revision(token) };
-        let attempt = Self::new(options.clone(), TaskLock::Shared(lock), policy, deadline);
+        let mut store = store.clone();
+        store.kv = lock.kv().clone();
+        let attempt = Self::new(options.clone(), store, TaskLock::Shared(lock));
         Some(Self { task, plan: Some([RetryStep::Run].into()), ..attempt })
     }
 
-    pub(super) fn new(
-        options: RunOnceBuilder,
-        lock: TaskLock,
-        policy: RetryPolicy,
-        deadline: Option<Instant>,
-    ) -> Self {
-        let (store, task) = (TaskStore::new(lock.kv().clone(), &options.name), StoredTask::default());
-        Self { options, lock, store, policy, deadline, task, plan: None, replaced: None, ended_ms: None }
+    pub(crate) fn new(options: TaskOptions, store: TaskStore, lock: TaskLock) -> Self {
+        Self { options, lock, store, task: StoredTask::default(), plan: None, started: None, ended_ms: None }
     }
 
-    /// Returns the fencing token, which is higher than that of every earlier attempt.
+    /// Returns the fencing token, which is higher than that of every earlier holder of the lock.
     #[must_use]
     pub fn token(&self) -> Token {
         self.lock.token()
@@ -127,11 +94,11 @@ impl RunOnceAttempt {
     ///
     /// # Errors
     ///
-    /// - [`RunOnceError::Unknown`] if the outcome of an earlier attempt is unknown, and this call may not run the work.
-    /// - [`RunOnceError::Conflict`] or [`RunOnceError::ResultUnavailable`], as for [`RunOnceBuilder::claim`], if
-    ///   another caller got the lock first.
-    /// - [`RunOnceError::Lock`] if a request fails or the lock is lost. Do not run the work.
-    pub async fn next_action(&mut self) -> Result<TaskAction, RunOnceError> {
+    /// - [`TaskError::Unknown`] if the outcome of an earlier attempt is unknown, and this call may not run the work.
+    /// - [`TaskError::Conflict`] or [`TaskError::ResultUnavailable`] if another caller got the lock first: see
+    ///   [`RunOnceBuilder::claim`](crate::RunOnceBuilder::claim).
+    /// - [`TaskError::Lock`] if a request fails or the lock is lost. Do not run the work.
+    pub async fn next_action(&mut self) -> Result<TaskAction, TaskError> {
         loop {
             let Some(plan) = &mut self.plan else {
                 match Box::pin(self.read_and_plan()).await? {
@@ -144,7 +111,7 @@ impl RunOnceAttempt {
                 Some(RetryStep::Check) => return Ok(TaskAction::Check),
                 Some(RetryStep::WaitUntil(end)) => match end.saturating_duration_since(Instant::now()) {
                     Duration::ZERO => _ = plan.pop_front(),
-                    rest if self.deadline.is_some_and(|deadline| deadline < end) => {
+                    rest if self.options.wait_deadline.is_some_and(|deadline| deadline < end) => {
                         return Err(self.unknown(None, Some(rest)));
                     }
                     rest => return Ok(TaskAction::Wait(rest)),
@@ -162,28 +129,29 @@ impl RunOnceAttempt {
     ///
     /// # Errors
     ///
-    /// Returns [`RunOnceError::Unknown`] if the check failed, or reported "not done" right after this call's work.
+    /// Returns [`TaskError::Unknown`] if the check failed, or reported "not done" after this call's last attempt.
     /// Otherwise fails like [`next_action`](Self::next_action) after "not done", and like
     /// [`report_work`](Self::report_work) after "done".
     ///
     /// # Panics
     ///
     /// Panics if the last action was not `Check`.
-    pub async fn report_check(&mut self, outcome: CheckOutcome) -> Result<TaskAction, RunOnceError> {
+    pub async fn report_check(&mut self, outcome: CheckOutcome) -> Result<TaskAction, TaskError> {
         let step = self.plan.as_mut().and_then(VecDeque::pop_front);
         assert_eq!(step, Some(RetryStep::Check), "a check is reported only after `TaskAction::Check`");
         match outcome {
             CheckOutcome::Done(result) => {
-                let is_unavailable = result == TaskResult::Discarded && !self.options.ignores_result;
+                let is_unavailable = matches!(result, TaskResult::Discarded | TaskResult::Tail { .. })
+                    && self.options.reads_result;
                 let done = Box::pin(self.record_done(result)).await?;
                 if is_unavailable {
-                    Err(RunOnceError::ResultUnavailable(self.options.name.clone()))
+                    Err(TaskError::ResultUnavailable(self.options.name.clone()))
                 } else {
                     Ok(done)
                 }
             }
             CheckOutcome::NotDone if self.ended_ms.is_some() => {
-                Err(self.unknown(None, Some(self.policy.grace)))
+                self.retry().ok_or_else(|| self.unknown(None, Some(self.options.policy.grace)))
             }
             CheckOutcome::NotDone => self.next_action().await,
             CheckOutcome::Failed(error) => {
@@ -193,34 +161,39 @@ impl RunOnceAttempt {
         }
     }
 
-    /// Reports how the work ended after a [`TaskAction::Work`]. Returns the next action, which is never `Work` or
-    /// `Wait`. The outcome is recorded even if the lock was lost, unless another attempt has started. If the cluster is
-    /// unreachable, this method keeps trying to record a success for a minute.
+    /// Reports how the work ended after a [`TaskAction::Work`]. Returns the next action, which is `Wait` if a retry
+    /// follows. The outcome is recorded even if the lock was lost, unless another attempt has started. If the cluster
+    /// is unreachable, this method keeps trying to record a success for a minute, and for as long as it has the lock.
     ///
     /// # Errors
     ///
-    /// - [`RunOnceError::Unknown`] if the work failed in a way that was not declared safe, or if its failure could not
+    /// - [`TaskError::Unknown`] if the work failed in a way that was not declared safe, or if its failure could not
     ///   be recorded.
-    /// - [`RunOnceError::Superseded`] or [`RunOnceError::Unrecorded`] if the work succeeded, and that could not be
+    /// - [`TaskError::Superseded`] or [`TaskError::Unrecorded`] if the work succeeded, and that could not be
     ///   recorded.
     ///
     /// # Panics
     ///
     /// Panics if the last action was not `Work`.
-    pub async fn report_work(&mut self, outcome: WorkOutcome) -> Result<TaskAction, RunOnceError> {
-        let replaced = self.replaced.take().expect("work is reported only after `TaskAction::Work`");
+    pub async fn report_work(&mut self, outcome: WorkOutcome) -> Result<TaskAction, TaskError> {
+        let (replaced, started_at) =
+            self.started.take().expect("work is reported only after `TaskAction::Work`");
+        if let Some(record) = &mut self.task.record {
+            record.duration = Some(started_at.elapsed());
+        }
+
         let (state, reason) = match outcome {
             WorkOutcome::Done(result) => return Box::pin(self.record_done(result)).await,
             WorkOutcome::NotStarted => {
-                let restored = self.store.replace(self.task.revision, replaced.record.as_ref(), &[]).await;
-                return if matches!(restored, Ok(Some(_))) {
+                let restored = self.store.replace(self.task.revision, replaced.as_ref()).await;
+                return if matches!(restored, Ok(true)) {
                     Ok(TaskAction::Fail)
                 } else {
                     Err(self.unknown(None, None))
                 };
             }
             WorkOutcome::Failed { reason, is_declared_safe } => match truncated(&reason) {
-                reason if self.policy.is_safe_failure(is_declared_safe) => {
+                reason if self.options.policy.is_safe_failure(is_declared_safe) => {
                     (StoredState::Failed(reason.clone()), reason)
                 }
                 reason => (StoredState::Unknown(reason.clone()), reason),
@@ -233,9 +206,9 @@ impl RunOnceAttempt {
             () = async { lost.await; sleep(LATE_FAILURE_TIMEOUT).await } => false,
         };
         match state {
-            StoredState::Failed(_) if is_recorded => Ok(TaskAction::Fail),
+            StoredState::Failed(_) if is_recorded => Ok(self.retry().unwrap_or(TaskAction::Fail)),
             // The work may have taken effect although it failed, for example if only its response was lost.
-            _ if is_recorded && self.policy.has_check && !self.validity().remaining().is_zero() => {
+            _ if is_recorded && self.options.policy.has_check && !self.validity().remaining().is_zero() => {
                 self.plan = Some([RetryStep::Check].into());
                 Ok(TaskAction::Check)
             }
@@ -249,8 +222,16 @@ impl RunOnceAttempt {
         }
     }
 
-    /// Releases the task's lock, unless it is lost. If this call recorded an outcome, also deletes a few expired
-    /// results and tasks.
+    /// Returns the wait before this call's next attempt, if it has a retry left. The task is then planned anew.
+    fn retry(&mut self) -> Option<TaskAction> {
+        let backoff = self.options.policy.take_retry()?;
+        self.plan = None;
+        self.ended_ms = None;
+        Some(TaskAction::Wait(backoff))
+    }
+
+    /// Releases the lock of a call of `once`, unless it is lost. If this call recorded an outcome, also deletes a few
+    /// expired results and tasks. Does nothing for a step or a scheduled run.
     ///
     /// # Errors
     ///
@@ -261,42 +242,43 @@ impl RunOnceAttempt {
             return Ok(());
         }
         self.lock.release().await?;
-        if let Some(now_ms) = self.ended_ms {
+        if let Some((sweep, now_ms)) = self.options.sweep.zip(self.ended_ms) {
             // An ACL may deny this client access to other tasks. Another client then deletes them.
-            let _best_effort = Box::pin(self.store.sweep(now_ms)).await;
+            let _best_effort = sweep(&self.store, now_ms).await;
         }
         Ok(())
     }
 
     /// Reads the task, and returns its output if it is done. Otherwise sets the plan, unless the task has changed
     /// again.
-    async fn read_and_plan(&mut self) -> Result<Option<RunOnceOutput>, RunOnceError> {
+    async fn read_and_plan(&mut self) -> Result<Option<TaskOutput>, TaskError> {
         self.task = self.store.read().await?;
         if let Some(done) = self.options.stored_output(&self.store, &self.task).await? {
             return Ok(Some(done));
         }
-        let now_ms = async || self.options.client.time_ms().await.map_err(KvError::from);
+        let now_ms = async || self.store.kv.client().time_ms().await.map_err(KvError::from);
         self.plan = match self.task.record.clone() {
-            None | Some(TaskRecord { state: StoredState::Reset, .. }) => Some([RetryStep::Run].into()),
+            None | Some(TaskRecord { state: StoredState::Reset(_), .. }) => Some([RetryStep::Run].into()),
             Some(TaskRecord { state: StoredState::Failed(_), .. }) => {
-                Some(self.policy.plan_after_safe_failure())
+                Some(self.options.policy.plan_after_safe_failure())
             }
             Some(TaskRecord { state: StoredState::Unknown(_), at_ms, .. }) => {
-                Some(self.policy.plan_after_unknown(at_ms, now_ms().await?))
+                Some(self.options.policy.plan_after_unknown(at_ms, now_ms().await?))
             }
             // The record's worker no longer holds the lock. When its work ended is unknown, so the grace period starts
             // now. The record keeps that time for later calls.
             Some(running) => {
-                let (state, at_ms) = (StoredState::Unknown(WORKER_LOST_REASON.to_owned()), now_ms().await?);
+                let at_ms = now_ms().await?;
+                let state = StoredState::Unknown(INTERRUPTED_REASON.to_owned());
                 let is_written = self.write_as_holder(TaskRecord { state, at_ms, ..running }).await?;
-                is_written.then(|| self.policy.plan_after_unknown(at_ms, at_ms))
+                is_written.then(|| self.options.policy.plan_after_unknown(at_ms, at_ms))
             }
         };
         Ok(None)
     }
 
     /// Records the start of the work. Returns `false` if the task has changed since the plan was made.
-    async fn start(&mut self) -> Result<bool, RunOnceError> {
+    async fn start(&mut self) -> Result<bool, TaskError> {
         // A shared lock was acquired together with that record.
         if let TaskLock::Shared(lock) = &mut self.lock
             && self.task.revision.0 == lock.token().0
@@ -305,21 +287,28 @@ impl RunOnceAttempt {
                 return Err(LockError::Lost.into());
             }
             lock.keep_write();
-            (self.plan, self.replaced) = (Some(VecDeque::new()), Some(StoredTask::default()));
+            self.plan = Some(VecDeque::new());
+            self.started = Some((None, Instant::now()));
             return Ok(true);
         }
-        let replaced = self.task.clone();
-        let is_started = self.write_as_holder(running_record(&self.options, self.token())).await?;
+
+        let replaced = self.task.record.clone();
+        let record = self.options.running_record(
+            replaced.as_ref(),
+            self.token(),
+            self.store.kv.client().wall_clock_ms(),
+        );
+        let is_started = self.write_as_holder(record).await?;
         self.plan = is_started.then(VecDeque::new);
-        self.replaced = is_started.then_some(replaced);
+        self.started = is_started.then(|| (replaced, Instant::now()));
         Ok(is_started)
     }
 
     /// Replaces the record while this call holds the lock. Returns `false` if another client has changed the task.
-    async fn write_as_holder(&mut self, record: TaskRecord) -> Result<bool, RunOnceError> {
-        let conditions = self.lock.transaction().when(self.store.is_unchanged(self.task.revision));
+    async fn write_as_holder(&mut self, record: TaskRecord) -> Result<bool, TaskError> {
         let revision = loop {
-            match self.store.write(conditions.clone(), Some(&record), &[], None).await {
+            let is_held = self.lock.transaction();
+            match self.store.write(is_held, self.task.revision, Some(&record), &[], Vec::new()).await {
                 Err(error) if error.is_outage() && !self.validity().remaining().is_zero() => {
                     sleep(RETRY_DELAY).await;
                 }
@@ -338,36 +327,43 @@ impl RunOnceAttempt {
         Ok(true)
     }
 
-    async fn record_done(&mut self, result: TaskResult) -> Result<TaskAction, RunOnceError> {
-        let (stored, result) = match result {
-            TaskResult::Value(result) if result.len() > CHUNKED_VALUE_BYTES_MAX => {
-                (StoredResult::Discarded, Some(result))
-            }
-            TaskResult::Value(result) => (StoredResult::of(&result), Some(result)),
-            TaskResult::Absent => (StoredResult::Absent, None),
-            TaskResult::Discarded => (StoredResult::Discarded, None),
+    async fn record_done(&mut self, result: TaskResult) -> Result<TaskAction, TaskError> {
+        let size = |bytes: &Bytes, truncated_bytes: u64| {
+            StoredResult::Sized(truncated_bytes.saturating_add(bytes.len() as u64))
         };
+        let (stored, bytes, result) = match result {
+            TaskResult::Value(bytes) => (size(&bytes, 0), bytes.clone(), Some(bytes)),
+            TaskResult::Tail { bytes, truncated_bytes } => (size(&bytes, truncated_bytes), bytes, None),
+            TaskResult::Absent => (StoredResult::Absent, Bytes::new(), None),
+            TaskResult::Discarded => (StoredResult::Discarded, Bytes::new(), None),
+        };
+        let bytes = if bytes.len() > CHUNKED_VALUE_BYTES_MAX { Bytes::new() } else { bytes };
+
         self.plan = None;
         let name = self.options.name.clone();
-        let recorded =
-            match self.record_end(&StoredState::Done(stored), result.as_deref().unwrap_or_default()).await {
-                Err(error) if matches!(error.rejection(), Some(Rejection::StorageQuotaExceeded { .. })) => {
-                    tracing::warn!(name, %error, "the result of this work is not stored");
-                    self.record_end(&StoredState::Done(StoredResult::Discarded), &[]).await
-                }
-                recorded => recorded,
-            };
+        let state = StoredState::Done(stored);
+        let recorded = match self.record_end(&state, &bytes).await {
+            Err(error) if matches!(error.rejection(), Some(Rejection::StorageQuotaExceeded { .. })) => {
+                tracing::warn!(name, %error, "the result of this work is not stored");
+                self.record_end(&state, &[]).await
+            }
+            recorded => recorded,
+        };
         match recorded {
-            Ok(true) => Ok(TaskAction::Return(RunOnceOutput { result, finished_earlier_ms: None })),
-            Ok(false) => Err(RunOnceError::Superseded(name)),
-            Err(source) => Err(RunOnceError::Unrecorded { name, source }),
+            Ok(true) => Ok(TaskAction::Return(TaskOutput { result, finished_earlier_ms: None })),
+            Ok(false) => Err(TaskError::Superseded(name)),
+            Err(source) => Err(TaskError::Unrecorded {
+                name,
+                resolve_arguments: self.options.resolve_arguments.clone(),
+                source: Box::new(source),
+            }),
         }
     }
 
     /// Records the outcome of the task's last attempt, with or without the lock. Returns `false` if a later attempt has
     /// started or the task was deleted.
     async fn record_end(&mut self, state: &StoredState, result: &[u8]) -> Result<bool, KvError> {
-        let deadline = Instant::now() + RECORD_TIMEOUT;
+        let deadline = Instant::now() + RECORD_TIMEOUT.max(self.validity().remaining());
         loop {
             match self.try_record_end(state, result).await {
                 Err(error) if error.is_outage() && Instant::now() < deadline => sleep(RETRY_DELAY).await,
@@ -378,22 +374,25 @@ impl RunOnceAttempt {
 
     async fn try_record_end(&mut self, state: &StoredState, result: &[u8]) -> Result<bool, KvError> {
         let attempt = self.task.record.clone().expect("an outcome belongs to a recorded attempt");
-        let (client, is_done) = (&self.options.client, matches!(state, StoredState::Done(_)));
+        let client = self.store.kv.client();
+        let is_done = matches!(state, StoredState::Done(_));
         // Only the time of a failure has to be exact, because the grace period starts then.
         let at_ms = if is_done { client.estimated_time_ms().await? } else { client.time_ms().await? };
         let record = TaskRecord { state: state.clone(), at_ms, ..attempt };
         let mut revision = self.task.revision;
         loop {
-            let unchanged = Transaction::new().when(self.store.is_unchanged(revision));
             let release = match &self.lock {
-                TaskLock::Shared(lock) if is_done => Some(lock.release_op()),
-                _ => None,
+                TaskLock::Shared(lock) if is_done => vec![lock.release_op()],
+                _ => Vec::new(),
             };
-            if let Some(revision) = self.store.write(unchanged, Some(&record), result, release).await? {
+            if let Some(revision) =
+                self.store.write(Transaction::new(), revision, Some(&record), result, release).await?
+            {
                 if let (TaskLock::Shared(lock), true) = (&mut self.lock, is_done) {
                     lock.mark_released();
                 }
-                (self.task, self.ended_ms) = (StoredTask { record: Some(record), revision }, Some(at_ms));
+                self.task = StoredTask { record: Some(record), revision };
+                self.ended_ms = Some(at_ms);
                 return Ok(true);
             }
             let current = self.store.read().await?;
@@ -408,21 +407,9 @@ impl RunOnceAttempt {
         }
     }
 
-    fn unknown(&self, check_error: Option<String>, retry_after: Option<Duration>) -> RunOnceError {
+    fn unknown(&self, check_error: Option<String>, retry_after: Option<Duration>) -> TaskError {
         let record = self.task.record.as_ref().expect("an unknown outcome belongs to a recorded attempt");
-        let outcome =
-            UnknownOutcome { check_error, retry_after, ..record.unknown_outcome(&self.options.name) };
-        RunOnceError::Unknown { outcome: Box::new(outcome), source: None }
-    }
-}
-
-impl TaskRecord {
-    pub(super) fn unknown_outcome(&self, name: &str) -> UnknownOutcome {
-        let reason = match &self.state {
-            StoredState::Unknown(reason) | StoredState::Failed(reason) => reason,
-            _ => WORKER_LOST_REASON,
-        };
-        let (name, worker, reason) = (name.to_owned(), self.worker.clone(), reason.to_owned());
-        UnknownOutcome { name, worker, reason, check_error: None, retry_after: None }
+        let outcome = UnknownOutcome { check_error, retry_after, ..self.options.unknown_outcome(record) };
+        TaskError::Unknown { outcome: Box::new(outcome), source: None }
     }
 }

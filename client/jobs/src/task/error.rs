@@ -1,18 +1,18 @@
-//! The errors of `once`, with the advice that every front end prints.
+//! The errors of tasks, with the advice that every front end prints.
 
 use std::{error::Error, fmt, sync::Arc, time::Duration};
 
 use sequor_client::{CallError, KvError, LockError, WriteOutcome};
 use thiserror::Error;
 
-use super::ONCE_BYTES_MAX;
-use crate::CHUNKED_VALUE_BYTES_MAX;
+use crate::{CHUNKED_VALUE_BYTES_MAX, RUN_NAME_BYTES_MAX, TASK_NAME_BYTES_MAX};
 
 /// The error that the work of a task returned. Use `downcast_ref` to recover its type.
 pub type WorkError = Arc<dyn Error + Send + Sync>;
 
 /// A task whose work has started, and may or may not have taken effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct UnknownOutcome {
     /// The name of the task.
     pub name: String,
@@ -24,6 +24,8 @@ pub struct UnknownOutcome {
     pub check_error: Option<String>,
     /// Set if this call's check reported "not done" too early: the rest of the grace period.
     pub retry_after: Option<Duration>,
+    /// The arguments of `sequor` that resolve the task, if `done` or `again` is appended to them.
+    pub resolve_arguments: String,
 }
 
 impl UnknownOutcome {
@@ -40,10 +42,10 @@ impl UnknownOutcome {
             ),
             (None, None) => "Find".to_owned(),
         };
-        let resolve = format!("{program} once {} --resolve", quote_for_shell(name));
+        let resolve = format!("{program} {}", self.resolve_arguments);
         format!(
             "the outcome of {name} on {worker} is unknown: {reason}. {check} out whether it took effect. If it did, \
-             run `{resolve} done`. If it did not, and none of its requests can still arrive, run `{resolve} again` \
+             run `{resolve}done`. If it did not, and none of its requests can still arrive, run `{resolve}again` \
              and repeat the call"
         )
     }
@@ -55,17 +57,27 @@ impl fmt::Display for UnknownOutcome {
     }
 }
 
-fn quote_for_shell(word: &str) -> String {
+pub(crate) fn quote_for_shell(word: &str) -> String {
     let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/-_.:@+,".contains(letter));
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 /// An error from running a task. It is always safe to repeat the call.
 #[derive(Clone, Debug, Error)]
-pub enum RunOnceError {
+#[non_exhaustive]
+pub enum TaskError {
     /// The task name is invalid.
-    #[error("a task name must have 1 to {ONCE_BYTES_MAX} bytes and no control characters")]
+    #[error("a task name must have 1 to {TASK_NAME_BYTES_MAX} bytes and no control characters")]
     InvalidName,
+    /// The name of a job or the id of its run is invalid.
+    #[error(
+        "a job name and a run id must not be empty or contain control characters, and must have at most \
+         {RUN_NAME_BYTES_MAX} bytes together"
+    )]
+    InvalidJobRun,
+    /// The name of a step is invalid.
+    #[error("a step name must not be empty or contain a zero byte")]
+    InvalidStep,
     /// The call was made by the work of the task with this name, and would wait forever for the task's lock.
     #[error("the task {0} was called inside its own work, and would deadlock")]
     Nested(String),
@@ -88,7 +100,7 @@ pub enum RunOnceError {
     Unknown {
         /// What is known about the last attempt.
         outcome: Box<UnknownOutcome>,
-        /// The error of the work, if [`RunOnceBuilder::run`](super::RunOnceBuilder::run) ran it in this call.
+        /// The error of the work, if [`RunOnceBuilder::run`](crate::RunOnceBuilder::run) ran it in this call.
         source: Option<WorkError>,
     },
     /// The work returned an error that was declared safe. The next call may run it again.
@@ -108,21 +120,22 @@ pub enum RunOnceError {
     Superseded(String),
     /// The work took effect, but the cluster did not confirm that it has recorded that.
     #[error(
-        "{name} is done, but the cluster may not have recorded that. Run `sequor once {} --resolve done`",
-        quote_for_shell(.name)
+        "{name} is done, but the cluster may not have recorded that. Run `sequor {resolve_arguments}done`"
     )]
     Unrecorded {
         /// The name of the task.
         name: String,
+        /// See [`UnknownOutcome::resolve_arguments`].
+        resolve_arguments: String,
         /// Why the write failed.
-        source: KvError,
+        source: Box<KvError>,
     },
     /// A request failed, or the task's lock was lost, before this call started the work.
     #[error(transparent)]
     Lock(#[from] LockError),
 }
 
-impl From<KvError> for RunOnceError {
+impl From<KvError> for TaskError {
     fn from(error: KvError) -> Self {
         Self::Lock(error.into())
     }
@@ -130,6 +143,7 @@ impl From<KvError> for RunOnceError {
 
 /// An error from resolving or deleting a task.
 #[derive(Clone, Debug, Error)]
+#[non_exhaustive]
 pub enum TaskUpdateError {
     /// No task with this name was started, or it has expired or was deleted.
     #[error("nothing was changed: there is no task {}", .0.escape_debug())]
@@ -140,10 +154,7 @@ pub enum TaskUpdateError {
     )]
     Running(String),
     /// The task with this name is done, so it cannot be resolved to run again or with another result.
-    #[error(
-        "nothing was changed: {0} is done. To run it a second time, run `sequor once {name} --delete`",
-        name = quote_for_shell(.0)
-    )]
+    #[error("nothing was changed: {0} is done")]
     AlreadyDone(String),
     /// The task was not deleted, because its outcome is unknown.
     #[error("nothing was deleted: {0}")]
@@ -165,14 +176,17 @@ impl From<CallError> for TaskUpdateError {
     }
 }
 
-impl RunOnceError {
+impl TaskError {
     /// Returns whether the work of the task took effect. It is always safe to retry the call.
     #[must_use]
     pub fn outcome(&self) -> WriteOutcome {
         match self {
-            Self::InvalidName | Self::Nested(_) | Self::Conflict { .. } | Self::Failed(_) => {
-                WriteOutcome::NotDone
-            }
+            Self::InvalidName
+            | Self::InvalidJobRun
+            | Self::InvalidStep
+            | Self::Nested(_)
+            | Self::Conflict { .. }
+            | Self::Failed(_) => WriteOutcome::NotDone,
             Self::ResultUnavailable(_) | Self::Superseded(_) | Self::Unrecorded { .. } => WriteOutcome::Done,
             Self::Busy(_) | Self::Unknown { .. } | Self::Lock(_) => WriteOutcome::Unknown,
         }

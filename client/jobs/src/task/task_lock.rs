@@ -1,14 +1,16 @@
 //! The lock that the caller of a task holds.
 
-use sequor_client::{Kv, KvError, LeaseValidity, Lock, SharedLeaseLock, Transaction, protocol::Token};
+use sequor_client::{KvError, LeaseValidity, Lock, SharedLeaseLock, Transaction, protocol::Token};
 
 #[derive(Debug)]
-pub(super) enum TaskLock {
+pub(crate) enum TaskLock {
     /// The first caller of a new task acquires the lock with the record of its start, and releases it with that of its
     /// outcome. The task then costs two log entries.
     Shared(SharedLeaseLock),
     /// Any other caller waits in the lock's queue.
     Queued(Lock),
+    /// The lock of a job run or the claim of a scheduled run, which its owner releases. `is_held` has only compares.
+    Borrowed { token: Token, validity: LeaseValidity, is_held: Box<Transaction> },
 }
 
 impl TaskLock {
@@ -16,13 +18,7 @@ impl TaskLock {
         match self {
             Self::Shared(lock) => lock.token(),
             Self::Queued(lock) => lock.token(),
-        }
-    }
-
-    pub(super) fn kv(&self) -> &Kv {
-        match self {
-            Self::Shared(lock) => lock.kv(),
-            Self::Queued(lock) => lock.kv(),
+            Self::Borrowed { token, .. } => *token,
         }
     }
 
@@ -30,6 +26,7 @@ impl TaskLock {
         match self {
             Self::Shared(lock) => lock.validity(),
             Self::Queued(lock) => lock.validity(),
+            Self::Borrowed { validity, .. } => validity.clone(),
         }
     }
 
@@ -38,6 +35,7 @@ impl TaskLock {
         match self {
             Self::Shared(lock) => lock.transaction(),
             Self::Queued(lock) => lock.transaction(),
+            Self::Borrowed { is_held, .. } => Transaction::clone(is_held),
         }
     }
 
@@ -45,6 +43,7 @@ impl TaskLock {
         match self {
             Self::Shared(lock) => lock.release().await,
             Self::Queued(lock) => lock.release().await.map_err(KvError::from),
+            Self::Borrowed { .. } => Ok(()),
         }
     }
 }

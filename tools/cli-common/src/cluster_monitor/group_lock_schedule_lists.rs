@@ -2,8 +2,11 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use sequor_client::{Client, GroupLag, LockQueueEntry, stored::Namespace};
-use sequor_jobs::ScheduleClient;
+use sequor_client::{
+    Client, GroupLag, LockQueueEntry,
+    stored::{DecodeError, Namespace, ReservedKey},
+};
+use sequor_jobs::{Listing, ScheduleClient};
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -237,14 +240,14 @@ async fn locks(client: &Client) -> Result<Vec<LockRow>, CliError> {
 }
 
 async fn schedules(client: &Client) -> Result<Vec<ScheduleRow>, CliError> {
-    let mut statuses = ScheduleClient::new(client).statuses().await?;
+    let Listing { items: mut statuses, undecodable } = ScheduleClient::new(client).statuses().await?;
     if statuses.len() > ROWS_MAX {
         statuses.sort_by_key(|status| Reverse(status.failures()));
     }
-    if statuses.is_empty() {
+    if statuses.is_empty() && undecodable.is_empty() {
         return Ok(Vec::new());
     }
-    let waiting = PendingRuns::load(client).await?;
+    let waiting = PendingRuns::load(client, None).await?;
     let schedule = |status: &sequor_jobs::ScheduleStatus| {
         let last = status.recent.last().map(RunOutcomeJson::new);
         ScheduleRow {
@@ -257,7 +260,16 @@ async fn schedules(client: &Client) -> Result<Vec<ScheduleRow>, CliError> {
             state: waiting.current_state(&status.name).map(|now| excerpt(now.as_bytes())),
         }
     };
-    Ok(statuses.iter().map(schedule).collect())
+    let undecodable_row = |error: &DecodeError| ScheduleRow {
+        name: excerpt(ReservedKey::parse(&error.key).map_or("", |key| key.name).as_bytes()),
+        when: String::new(),
+        next_ms: None,
+        last_ms: None,
+        last: None,
+        failures: 0,
+        state: Some(excerpt(format!("blocked: {error}").as_bytes())),
+    };
+    Ok(undecodable.iter().map(undecodable_row).chain(statuses.iter().map(schedule)).collect())
 }
 
 #[cfg(test)]

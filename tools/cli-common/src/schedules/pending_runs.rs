@@ -1,6 +1,6 @@
 //! Scheduled runs that have no outcome yet, and the reason why each is still pending.
 
-use sequor_client::Client;
+use sequor_client::{Client, protocol::Rejection, stored::DecodeError};
 use sequor_jobs::{DeclinedRunNotice, ScheduleClient, ScheduledRun};
 use serde::Serialize;
 
@@ -23,17 +23,25 @@ pub struct PendingRuns {
     rejections: Vec<DeclinedRunNotice>,
     /// Whether any worker is running. Without one, no runs are scheduled.
     pub has_worker: bool,
+    /// The keys that could not be decoded.
+    pub undecodable: Vec<DecodeError>,
 }
 
 impl PendingRuns {
-    /// Reads the pending runs of all schedules.
+    /// Reads the pending runs of one schedule, or of all.
     ///
     /// # Errors
     /// Fails if the cluster is unreachable, or the client may not read the schedules.
-    pub async fn load(client: &Client) -> Result<Self, CliError> {
+    pub async fn load(client: &Client, name: Option<&str>) -> Result<Self, CliError> {
         let schedules = ScheduleClient::new(client);
-        let (open, rejections) = (schedules.pending_runs().await?, schedules.rejections().await?);
-        Ok(Self { runs: open, rejections, has_worker: has_worker(client).await? })
+        let runs = schedules.pending_runs(name).await?;
+        let rejections = schedules.rejections(name).await?;
+        Ok(Self {
+            runs: runs.items,
+            rejections: rejections.items,
+            undecodable: [runs.undecodable, rejections.undecodable].concat(),
+            has_worker: has_worker(client).await?,
+        })
     }
 
     /// Returns the pending runs of a schedule with their states, oldest first.
@@ -71,9 +79,12 @@ impl PendingRuns {
     }
 }
 
-/// Returns whether any worker is running.
+/// Returns `false` if no worker is running. A client with the ACL rule of only one schedule cannot find that out.
 pub async fn has_worker(client: &Client) -> Result<bool, CliError> {
-    Ok(!client.holders("cron").await?.is_empty())
+    match ScheduleClient::new(client).has_scheduler().await {
+        Err(error) if matches!(error.rejection(), Some(Rejection::PermissionDenied { .. })) => Ok(true),
+        has_scheduler => Ok(has_scheduler?),
+    }
 }
 
 /// The state of every schedule while no worker is running.

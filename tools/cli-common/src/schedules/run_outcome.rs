@@ -2,91 +2,70 @@
 
 use std::time::Duration;
 
-use sequor_jobs::{ScheduleHistoryEntry, ScheduledRunOutcome};
+use sequor_jobs::{ScheduleHistoryEntry, ScheduledRunOutcome, SkipReason};
 use serde::Serialize;
 
-use crate::terminal::{
-    humanize::{plain_count, time},
-    table::RowStyle,
-};
+use crate::terminal::{humanize::time, table::RowStyle};
 
 /// The JSON output for the outcome of a scheduled run.
 #[derive(Debug, Default, Serialize)]
 pub struct RunOutcomeJson {
     /// The fire time, in milliseconds since 1970.
     pub fire_time_ms: i64,
-    /// `ran`, `stopped`, `interrupted`, `skipped` or `expired`, in some cases followed by a reason.
-    pub outcome: String,
-    /// The worker that started the command, if one did.
+    /// `done`, `failed`, `unknown`, `skipped` or `pending`.
+    pub outcome: &'static str,
+    /// Why the run is not done. After a failure, it has the exit code and the command's last output.
+    pub reason: Option<String>,
+    /// The worker that last started the command, if one did.
     pub worker: Option<String>,
-    /// The exit code, if the command exited.
-    pub code: Option<i32>,
-    /// How long the command ran, in milliseconds.
+    /// How long the last attempt ran, in milliseconds.
     pub duration_ms: Option<u64>,
-    /// The last line that a failed command printed.
-    pub last_line: Option<String>,
-    /// Number of earlier attempts that were interrupted because their worker died.
-    pub interruptions: u32,
+    /// Number of times that the command was started.
+    pub attempts: u32,
 }
 
 impl RunOutcomeJson {
     /// Builds the JSON output for a finished scheduled run.
     pub fn new(past: &ScheduleHistoryEntry) -> Self {
-        let ended = |outcome: &str| Self {
-            fire_time_ms: past.fire_time_ms,
-            outcome: outcome.to_owned(),
-            ..Self::default()
-        };
+        let fire_time_ms = past.fire_time_ms;
         match &past.outcome {
-            ScheduledRunOutcome::Ran { worker, code, took_ms, last_line, interruptions } => Self {
-                worker: Some(worker.clone()),
-                code: Some(*code),
-                duration_ms: Some(*took_ms),
-                last_line: (!last_line.is_empty()).then(|| last_line.clone()),
-                interruptions: *interruptions,
-                ..ended("ran")
+            ScheduledRunOutcome::Started(task) => Self {
+                fire_time_ms,
+                outcome: task.state.as_str(),
+                reason: task.state.reason().map(str::to_owned),
+                worker: Some(task.worker.clone()),
+                duration_ms: task.duration.and_then(|duration| duration.as_millis().try_into().ok()),
+                attempts: task.attempts,
             },
-            ScheduledRunOutcome::Stopped { worker, reason, took_ms } => {
-                let (worker, took_ms) = (Some(worker.clone()), Some(*took_ms));
-                Self { worker, duration_ms: took_ms, ..ended(&format!("stopped: {reason}")) }
-            }
-            ScheduledRunOutcome::Interrupted { worker } => {
-                Self { worker: Some(worker.clone()), ..ended("interrupted") }
-            }
-            ScheduledRunOutcome::Overlapped => {
-                ended("skipped: the previous run was still running or pending")
-            }
-            ScheduledRunOutcome::Late => ended("skipped: no worker was running"),
-            ScheduledRunOutcome::Unclaimed { full } if full.is_empty() => {
-                ended("skipped: no worker claimed it in time")
-            }
-            ScheduledRunOutcome::Unclaimed { full } => {
-                ended(&format!("skipped: {}", at_capacity_message(full)))
-            }
-            ScheduledRunOutcome::Paused => ended("skipped: paused"),
-            ScheduledRunOutcome::Expired { rejected_by } => {
-                ended(&format!("expired: the command is not allowed on {}", rejected_by.join("; ")))
-            }
+            ScheduledRunOutcome::Skipped(reason) => Self {
+                fire_time_ms,
+                outcome: "skipped",
+                reason: Some(describe_skip(reason)),
+                ..Self::default()
+            },
         }
     }
 
-    /// Describes the run's outcome, including the exit code and any attempts whose worker died.
+    /// Returns the outcome, and the number of attempts if there were several.
+    pub fn outcome_with_attempts(&self) -> String {
+        if self.attempts > 1 {
+            format!("{} after {} attempts", self.outcome, self.attempts)
+        } else {
+            self.outcome.to_owned()
+        }
+    }
+
+    /// Describes the outcome, including its reason.
     pub fn describe(&self) -> String {
-        let mut words = self.outcome.clone();
-        if let Some(code) = self.code.filter(|code| *code != 0) {
-            words += &format!(", exit code {code}");
-        }
-        if self.interruptions > 0 {
-            words += &format!(", after {}", plain_count(self.interruptions.into(), "interruption"));
-        }
-        words
+        self.outcome_with_attempts()
+            + &self.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default()
     }
 
     /// Returns the color of the outcome's table row.
     pub fn row_style(&self) -> RowStyle {
-        match self.code {
-            Some(0) => RowStyle::Plain,
-            None if self.outcome.starts_with("skipped") => RowStyle::Faint,
+        match self.outcome {
+            "done" => RowStyle::Plain,
+            "skipped" => RowStyle::Faint,
             _ => RowStyle::Bad,
         }
     }
@@ -94,6 +73,20 @@ impl RunOutcomeJson {
     /// Formats the run's duration. Returns an empty string if it is unknown.
     pub fn format_duration(&self) -> String {
         self.duration_ms.map(|took| time(Duration::from_millis(took))).unwrap_or_default()
+    }
+}
+
+fn describe_skip(reason: &SkipReason) -> String {
+    match reason {
+        SkipReason::Overlapped => "the previous run was still running or pending".to_owned(),
+        SkipReason::Late => "no worker was running".to_owned(),
+        SkipReason::Paused => "paused".to_owned(),
+        SkipReason::Cancelled => "a user cancelled it".to_owned(),
+        SkipReason::Unclaimed { full } if full.is_empty() => "no worker claimed it in time".to_owned(),
+        SkipReason::Unclaimed { full } => at_capacity_message(full),
+        SkipReason::Expired { rejected_by } => {
+            format!("it expired: the command is not allowed on {}", rejected_by.join("; "))
+        }
     }
 }
 

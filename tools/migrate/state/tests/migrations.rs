@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use sequor_client::{CallError, KeyRange, LockError, RangeQuery, protocol::Rejection};
-use sequor_jobs::{CHUNKED_VALUE_BYTES_MAX, JobRunHandle, StepEvent, StepState, runs};
+use sequor_client::{KeyRange, RangeQuery};
+use sequor_jobs::CHUNKED_VALUE_BYTES_MAX;
 use sequor_migrate_state::{MigrationEvent, MigrationScript, Migrator, MigratorError, RegisteredDatabase};
 use sequor_sim::simulate;
 use tokio::time::{Instant, sleep};
@@ -155,29 +155,6 @@ fn script_can_exceed_the_transaction_size_limit() {
         let rejected =
             migrator.publish(&[script(4, &"d".repeat(CHUNKED_VALUE_BYTES_MAX))]).await.unwrap_err();
         assert!(rejected.to_string().contains("the script 0004 has"), "{rejected}");
-    });
-}
-
-#[test]
-fn step_result_can_exceed_the_transaction_size_limit() {
-    simulate(1, 3, |cluster| async move {
-        let client = cluster.client().await.unwrap();
-        let result = "1234567".repeat(300_000);
-        let mut first = JobRunHandle::new(&client, "month", "1").run("host-1", TTL).await.unwrap();
-        first.start_step("list").await.unwrap();
-        first.finish_step("list", result.clone()).await.unwrap();
-        let rejected = first.finish_step("bill", "x".repeat(CHUNKED_VALUE_BYTES_MAX + 1)).await.unwrap_err();
-        assert!(
-            matches!(rejected, LockError::Call(CallError::Rejected(Rejection::TooLarge { .. }))),
-            "{rejected}"
-        );
-        first.release().await.unwrap();
-        let second = JobRunHandle::new(&client, "month", "1").run("host-2", TTL).await.unwrap();
-        assert_eq!(second.state("list"), StepState::Done { result: result.into(), truncated_bytes: 0 });
-        let last = second.handle().last_events().await.unwrap().into_iter().map(|noted| noted.event);
-        assert!(last.eq([StepEvent::Done { step: "list".into(), result: "".into(), truncated_bytes: 0 }]));
-        let runs = runs(&client, Some("month")).await.unwrap();
-        assert_eq!(runs.iter().map(|run| &*run.id).collect::<Vec<_>>(), ["1"]);
     });
 }
 

@@ -46,6 +46,7 @@ Rules:
   lock deploy                   acquire this lock, or take part in this election
   group billing                 join this consumer group, and read the log
   ids orders                    allocate unique IDs
+  once bills/*                  run the tasks whose names start with bills/
   job nightly                   run this job
   migrate shop                  publish and run these schema migrations
   capture orders                run this capture, together with `append producer:capture/orders`
@@ -162,8 +163,8 @@ struct AclRuleJson<'a> {
 }
 
 /// The namespaces of sequor's own features.
-const NAMESPACES: [&str; 9] =
-    ["lock", "group", "ids", "job", "cron", "reboot-lock", "migrate", "capture", "gateway"];
+const NAMESPACES: [&str; 10] =
+    ["lock", "group", "ids", "once", "job", "cron", "reboot-lock", "migrate", "capture", "gateway"];
 
 fn parse_rule(text: &str) -> Result<AclRule, String> {
     text.trim().parse::<AclRule>().map_err(|error| error.to_string())

@@ -24,7 +24,7 @@ const RULE_TEMPLATES: &[(&str, &[&str])] = &[
     ("kv del", &["write keys:{key}", "write keys:{prefix}"]),
     ("lock", &["lock {name}"]),
     ("elect", &["lock {name}"]),
-    ("once", &["job once/{name}"]),
+    ("once", &["once {name}"]),
     ("ids", &["ids {name}"]),
     ("consumer run", &["group {group}"]),
     ("reboot-lock take", &["reboot-lock {fleet}"]),

@@ -11,10 +11,10 @@ use sequor_cli_common::{
         shell_quoting,
     },
 };
-use sequor_client::Client;
+use sequor_client::{Client, KvError, stored::DecodeError};
 use sequor_jobs::{
-    JobRunSummary, ScheduleClient, ScheduleHealth, ScheduleStatus, ScheduledRunOutcome, TaskSummary, runs,
-    unknown_tasks,
+    JobRunSummary, ScheduleClient, ScheduleHealth, ScheduleStatus, ScheduledRunOutcome, SkipReason,
+    TaskSummary, runs, unknown_tasks,
 };
 
 use super::finding::{Finding, Severity};
@@ -25,17 +25,35 @@ const TASKS_LISTED_MAX: usize = 5;
 
 /// Checks all jobs and schedules of the cluster.
 pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, CliError> {
-    let mut findings: Vec<_> = runs(client, None).await?.iter().filter_map(check_run).collect();
-    findings.extend(check_tasks(&unknown_tasks(client, "").await?));
+    let run_findings = runs(client, None).await.map(|runs| runs.iter().filter_map(check_run).collect());
+    let task_findings = unknown_tasks(client, "").await.map(|tasks| check_tasks(&tasks));
+    let mut findings = Vec::new();
+    for read in [run_findings, task_findings] {
+        match read {
+            Err(KvError::Decode(error)) => findings.push(check_undecodable(&error)),
+            read => findings.extend(read?),
+        }
+    }
+
     let health = ScheduleClient::new(client).health().await?;
     if health == ScheduleHealth::default() {
         return Ok(findings);
     }
-    let waiting = PendingRuns::load(client).await?;
-    let schedule_findings =
-        health.statuses.iter().flat_map(|status| check_schedule(status, &waiting.of_schedule(&status.name)));
+    let waiting = PendingRuns::load(client, None).await?;
+    findings.extend(
+        health.statuses.undecodable.iter().chain(&waiting.undecodable).take(1).map(check_undecodable),
+    );
+    let schedule_findings = health
+        .statuses
+        .items
+        .iter()
+        .flat_map(|status| check_schedule(status, &waiting.of_schedule(&status.name)));
     findings.extend(check_workers(&health, waiting.has_worker).into_iter().chain(schedule_findings));
     Ok(findings)
+}
+
+fn check_undecodable(error: &DecodeError) -> Finding {
+    warn(format!("some jobs were not checked: {error}"), "run `sequor check` again when the key is repaired")
 }
 
 /// Reports the tasks whose outcome is unknown.
@@ -88,13 +106,12 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
     let mut findings = Vec::new();
     if let Some(last) = recent.iter().rfind(|past| past.outcome.is_failure()) {
         let (times, last) = (plain_count(status.failures() as u64, "time"), RunOutcomeJson::new(last));
-        let line = last.last_line.as_ref().map(|line| format!(": {line}")).unwrap_or_default();
         let (at, description) = (format_timestamp(last.fire_time_ms), last.describe());
-        let message = format!(
-            "the schedule {name} has failed {times} since its last success; at {at}: {description}{line}"
-        );
+        let message =
+            format!("the schedule {name} has failed {times} since its last success; at {at}: {description}");
         let advice = format!(
-            "see `sequor cron history {name}`. `sequor cron delete-history {name}` clears this warning"
+            "see `sequor cron history {name}`. `sequor cron resolve {name} {at} done` (or `again`) resolves that \
+             run, and `sequor cron delete-history {name}` clears this warning"
         );
         findings.push(warn(message, advice));
     }
@@ -105,7 +122,7 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
     // Tolerate a single run that was skipped because of an overlap: some commands occasionally take longer than their
     // interval.
     if let Some(last) = skipped.last()
-        && (skipped.len() > 1 || last.outcome != ScheduledRunOutcome::Overlapped)
+        && (skipped.len() > 1 || last.outcome != ScheduledRunOutcome::Skipped(SkipReason::Overlapped))
     {
         let (times, last) = (plain_count(skipped.len() as u64, "run"), RunOutcomeJson::new(last));
         let message = format!(
@@ -148,7 +165,7 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
 
 #[cfg(test)]
 mod tests {
-    use sequor_jobs::{PauseReason, Schedule, ScheduleHistoryEntry};
+    use sequor_jobs::{PauseReason, Schedule, ScheduleHistoryEntry, TaskState};
 
     use super::*;
 
@@ -162,8 +179,17 @@ mod tests {
     }
 
     fn ran(code: i32) -> ScheduledRunOutcome {
-        let last_line = if code == 0 { "" } else { "no disk" }.to_owned();
-        ScheduledRunOutcome::Ran { worker: "w".to_owned(), code, took_ms: 1, last_line, interruptions: 0 }
+        let state = if code == 0 { TaskState::Done } else { TaskState::Unknown("no disk".to_owned()) };
+        ScheduledRunOutcome::Started(TaskSummary {
+            name: "report".to_owned(),
+            state,
+            at_ms: 0,
+            worker: "w".to_owned(),
+            attempts: 1,
+            duration: None,
+            revision: Default::default(),
+            expires_ms: None,
+        })
     }
 
     fn messages(standing: &ScheduleStatus) -> Vec<String> {
@@ -175,8 +201,8 @@ mod tests {
         assert_eq!(messages(&status(&[ran(0)])), [""; 0]);
         let mut failing = status(&[ran(0), ran(3), ran(3)]);
         let reported = messages(&failing);
-        let expected = "the schedule report has failed 2 times since its last success; at 1970-01-01T00:00:00Z: ran, exit \
-                        code 3: no disk";
+        let expected = "the schedule report has failed 2 times since its last success; at 1970-01-01T00:00:00Z: \
+                        unknown: no disk";
         assert_eq!(reported, [expected]);
         failing.schedule.pause = Some(PauseReason::Manual);
         assert_eq!(messages(&failing), [expected], "pausing a schedule does not fix it");
@@ -184,11 +210,14 @@ mod tests {
 
     #[test]
     fn skipped_runs_are_reported_except_for_a_single_overlap() {
-        assert_eq!(messages(&status(&[ScheduledRunOutcome::Overlapped])), [""; 0]);
-        let twice = messages(&status(&[ScheduledRunOutcome::Overlapped, ScheduledRunOutcome::Overlapped]));
+        assert_eq!(messages(&status(&[ScheduledRunOutcome::Skipped(SkipReason::Overlapped)])), [""; 0]);
+        let twice = messages(&status(&[
+            ScheduledRunOutcome::Skipped(SkipReason::Overlapped),
+            ScheduledRunOutcome::Skipped(SkipReason::Overlapped),
+        ]));
         assert!(twice[0].starts_with("2 runs of the schedule report did not start"), "{twice:?}");
-        assert_eq!(messages(&status(&[ScheduledRunOutcome::Late])).len(), 1);
-        assert_eq!(messages(&status(&[ScheduledRunOutcome::Paused])), [""; 0]);
+        assert_eq!(messages(&status(&[ScheduledRunOutcome::Skipped(SkipReason::Late)])).len(), 1);
+        assert_eq!(messages(&status(&[ScheduledRunOutcome::Skipped(SkipReason::Paused)])), [""; 0]);
     }
 
     #[test]

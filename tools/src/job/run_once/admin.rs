@@ -1,27 +1,23 @@
 //! `sequor once --list`, `--resolve`, `--delete` and `--delete-prefix`: the actions that run no command.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
-use clap::ValueEnum;
 use sequor_cli_common::{
-    exit_codes::{CliError, ErrorContext as _},
+    exit_codes::{CliError, CliExitCode},
     global_flags::OutputFormat,
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         humanize::{format_count, format_timestamp},
         sanitize::sanitize,
+        shell_quoting::quote_word,
         table::{RowStyle, Table},
     },
 };
 use sequor_client::Client;
-use sequor_jobs::{DeletedTasks, JobsExt, TaskResolution, TaskState, TaskSummary, delete_tasks, list_tasks};
+use sequor_jobs::{DeletedTasks, JobsExt, TaskState, TaskSummary, TaskUpdateError, delete_tasks, list_tasks};
 use serde::Serialize;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum ResolutionArg {
-    Done,
-    Again,
-}
+use crate::job::task_flags::ResolutionArg;
 
 pub(super) async fn resolve(
     client: &Client,
@@ -29,14 +25,15 @@ pub(super) async fn resolve(
     resolution: ResolutionArg,
     result: Option<&Path>,
 ) -> Result<(), CliError> {
-    let read = |path: &Path| fs::read(path).context(|| format!("cannot read {}", path.display()));
-    let (resolution, effect) = match resolution {
-        ResolutionArg::Done => {
-            (TaskResolution::Done(result.map(read).transpose()?.map(Into::into)), "is done")
+    match client.once(name).resolve(resolution.resolution(result)?).await {
+        Err(error @ TaskUpdateError::AlreadyDone(_)) => {
+            let advice = format!("To run it a second time, run `sequor once {} --delete`", quote_word(name));
+            return Err(CliExitCode::Precondition.because(format!("{error}. {advice}")));
         }
-        ResolutionArg::Again => (TaskResolution::Again, "runs again at its next call"),
-    };
-    client.once(name).resolve(resolution).await?;
+        resolved => resolved?,
+    }
+
+    let effect = if resolution == ResolutionArg::Done { "is done" } else { "runs again at its next call" };
     buffered_stdout::print(&format!("{} {effect}\n", sanitize(name)))
 }
 
@@ -69,25 +66,25 @@ struct TaskJson<'a> {
 
 pub(super) async fn list(client: &Client, prefix: &str, format: OutputFormat) -> Result<(), CliError> {
     let (mut output, mut table) = (BufferedStdout::new(), Table::new(["name", "state", "since", "worker"]));
-    for TaskSummary { name, state, at_ms, worker, expires_ms } in &list_tasks(client, prefix).await? {
-        let (state, style, reason) = match state {
-            TaskState::Done => ("done", RowStyle::Plain, None),
-            TaskState::Running => ("running", RowStyle::Good, None),
-            TaskState::Failed(reason) => ("failed", RowStyle::Faint, Some(&**reason)),
-            TaskState::Unknown(reason) => ("unknown", RowStyle::Bad, Some(&**reason)),
+    for TaskSummary { name, state, at_ms, worker, expires_ms, .. } in &list_tasks(client, prefix).await? {
+        let style = match state {
+            TaskState::Done => RowStyle::Plain,
+            TaskState::Running => RowStyle::Good,
+            TaskState::Failed(_) => RowStyle::Faint,
+            TaskState::Unknown(_) => RowStyle::Bad,
         };
         if format == OutputFormat::Json {
             output.push_json(&TaskJson {
                 name,
-                state,
+                state: state.as_str(),
                 at_ms: *at_ms,
                 worker,
-                reason,
+                reason: state.reason(),
                 expires_ms: *expires_ms,
             });
             continue;
         }
-        let state = reason.map_or(state.to_owned(), |reason| format!("{state}: {reason}"));
+        let state = state.to_string();
         table.row(style, [sanitize(name), sanitize(&state), format_timestamp(*at_ms), sanitize(worker)]);
     }
     if format == OutputFormat::Table {

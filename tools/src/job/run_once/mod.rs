@@ -1,7 +1,6 @@
-//! `sequor once`: runs a command once per name. The library makes all decisions: see [`Client::once`].
+//! `sequor once`: runs a command once per name. The library makes all decisions: see [`JobsExt::once`].
 
 mod admin;
-mod executor;
 
 use std::{
     convert::Infallible,
@@ -27,11 +26,15 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::Client;
-use sequor_jobs::{JobsExt, RunOnceBuilder, RunOnceClaimResult, RunOnceError, RunOnceOutput};
+use sequor_jobs::{JobsExt, RunOnceBuilder, RunOnceClaimResult, TaskError, TaskOutput};
 use tokio::time::sleep;
 
-use self::{admin::ResolutionArg, executor::RunOnceExecutor};
-use super::{enclosing_calls::reject_nested, program_with_context, retry_on::RetryOn};
+use super::{
+    enclosing_calls::{enclosing_variable, reject_nested},
+    program_with_context,
+    task_executor::{OutputMode, TaskEnd, TaskExecutor},
+    task_flags::{ResolutionArg, RetryArgs},
+};
 use crate::supervisor::{CommandArgs, FORWARD_SIGNALS, Supervisor, WaitArgs};
 
 #[derive(Debug, clap::Args)]
@@ -72,21 +75,8 @@ pub(crate) struct RunOnceArgs {
     #[arg(required_unless_present = "list", allow_hyphen_values = true)]
     name: Option<String>,
 
-    /// Command that checks whether the task took effect: exit code 0 means yes, and 1 with nothing on stderr means no.
-    /// It runs after a failure and before each further attempt. With 0, its stdout becomes the stored output. It runs
-    /// without a shell; quotes group words.
-    #[arg(long, value_name = "COMMAND", value_parser = parse_command)]
-    check: Option<CommandArgv>,
-
-    /// How long after a failed attempt its effect can still arrive. The command runs again only if --check reports not
-    /// done after this time. Default: 30s.
-    #[arg(long, value_name = "TIME", value_parser = duration, requires = "check")]
-    grace: Option<Duration>,
-
-    /// Exit codes that mean that the command had no effect, such as 75 or 6,7. `any` declares the command safe to
-    /// repeat after every failure, including a crash.
-    #[arg(long, value_name = "CODES")]
-    retry_on: Option<RetryOn>,
+    #[command(flatten)]
+    retry: RetryArgs,
 
     #[command(flatten)]
     supervision: CommandArgs,
@@ -139,35 +129,6 @@ pub(crate) struct RunOnceArgs {
     command: Vec<OsString>,
 }
 
-#[derive(Clone, Debug)]
-struct CommandArgv(Vec<String>);
-
-/// Returns the first unquoted shell metacharacter.
-fn find_shell_metacharacter(text: &str) -> Option<char> {
-    let (mut quote, mut characters) = (None, text.chars());
-    while let Some(character) = characters.next() {
-        match (quote, character) {
-            (None | Some('"'), '\\') => _ = characters.next(),
-            (None, '\'' | '"') => quote = Some(character),
-            (None, '|' | '&' | ';' | '<' | '>' | '$' | '`' | '*' | '\n') => return Some(character),
-            _ => _ = quote.take_if(|quote| *quote == character),
-        }
-    }
-    None
-}
-
-fn parse_command(text: &str) -> Result<CommandArgv, String> {
-    // Reject shell metacharacters, because the command runs without a shell. As a literal argument, one would make the
-    // check fail, which could be mistaken for "not done".
-    if let Some(character) = find_shell_metacharacter(text) {
-        return Err(format!(
-            "the command runs without a shell, so {character:?} would be an argument. Use \"sh -c '…'\" or a script"
-        ));
-    }
-    let words = shlex::split(text).filter(|words| !words.is_empty());
-    words.map(CommandArgv).ok_or_else(|| "expected a command with balanced quotes".to_owned())
-}
-
 fn log(text: &str) {
     buffered_stdout::notice("sequor once", &sanitize(text));
 }
@@ -210,9 +171,7 @@ fn builder(client: &Client, name: &str, args: &RunOnceArgs) -> RunOnceBuilder {
         .ttl(args.ttl)
         .retention(args.keep);
     let once = args.wait.time().into_iter().fold(once, RunOnceBuilder::wait);
-    let once = args.grace.into_iter().fold(once, RunOnceBuilder::grace);
     let once = args.expire_after.into_iter().fold(once, RunOnceBuilder::expire_after);
-    let once = if args.retry_on == Some(RetryOn::Any) { once.retry_on_any() } else { once };
     if args.ignore_result { once.ignore_result() } else { once }
 }
 
@@ -222,10 +181,13 @@ async fn run_task(
     args: &RunOnceArgs,
     global: &GlobalArgs,
 ) -> Result<(), CliError> {
-    reject_nested(&format!("once {name}"))?;
+    let call = format!("once {name}");
+    reject_nested(&call)?;
+    let retry = args.retry.options()?;
+
     let mut interruptions = ShutdownSignalListener::listen()?;
     let once = builder(&client, name, args);
-    let claim = async { once.claim(args.check.is_some()).await.map_err(|error| task_failure(error, global)) };
+    let claim = async { once.claim_with_policy(retry.policy()).await.map_err(task_failure) };
     let claim = tokio::select! {
         claim = cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, claim) => claim,
         never = log_when_waiting(&once, name) => match never {},
@@ -244,8 +206,45 @@ async fn run_task(
         }
     };
     let supervisor = Supervisor::new(attempt.validity(), FORWARD_SIGNALS, global);
-    let executor = RunOnceExecutor { args, global, name, attempt: &mut attempt, supervisor: &supervisor };
-    let done = supervisor.supervise(&mut interruptions, Box::pin(executor.work())).await;
+    let environment = vec![
+        enclosing_variable(&call),
+        ("SEQUOR_ONCE", name.to_owned()),
+        ("SEQUOR_ONCE_TOKEN", attempt.token().to_string()),
+    ];
+    let executor = TaskExecutor {
+        name,
+        log,
+        command: args.command.clone(),
+        retry: &retry,
+        supervision: args.supervision,
+        output: OutputMode::Attached,
+        environment,
+        input_files: Vec::new(),
+        cancellation: None,
+        supervisor: &supervisor,
+    };
+    let work = async {
+        match executor.execute(&mut attempt, &mut supervisor.reserve_slot()?).await.map_err(task_failure)? {
+            TaskEnd::Succeeded(passed_through) => passed_through.context(|| output_incomplete_message(name)),
+            TaskEnd::FoundDone(output) => {
+                replay_output(name, &output, args);
+                Ok(())
+            }
+            TaskEnd::Failed(failure) => {
+                log(&format!("{name} failed: {}. The next call runs its command again", failure.reason));
+                Err(failure.error)
+            }
+            TaskEnd::Unknown(outcome, failure) => {
+                let advice = outcome.describe(&program_with_context(global));
+                let failure = failure.ok_or_else(|| CliExitCode::Precondition.because(sanitize(&advice)))?;
+                log(&advice);
+                Err(failure.error)
+            }
+            TaskEnd::Stopped => Err(supervisor.failure()),
+        }
+    };
+
+    let done = supervisor.supervise(&mut interruptions, Box::pin(work)).await;
     if supervisor.release_lease(attempt.release()).await {
         client.close_without_flush().await;
     }
@@ -268,12 +267,9 @@ fn output_incomplete_message(name: &str) -> String {
 }
 
 /// Converts an error of the library, and adds the advice that applies to the command line.
-fn task_failure(error: RunOnceError, global: &GlobalArgs) -> CliError {
+fn task_failure(error: TaskError) -> CliError {
     match error {
-        RunOnceError::Unknown { outcome, .. } => {
-            CliExitCode::Precondition.because(sanitize(&outcome.describe(&program_with_context(global))))
-        }
-        RunOnceError::ResultUnavailable(_) => CliExitCode::ResultUnavailable
+        TaskError::ResultUnavailable(_) => CliExitCode::ResultUnavailable
             .because(format!("{}. Pass --ignore-result if you do not need it", sanitize(&error.to_string()))),
         error => error.into(),
     }
@@ -290,7 +286,7 @@ async fn log_when_waiting(once: &RunOnceBuilder, name: &str) -> Infallible {
 }
 
 /// Prints the output of a task whose command did not succeed in this call.
-fn replay_output(name: &str, done: &RunOnceOutput, args: &RunOnceArgs) {
+fn replay_output(name: &str, done: &TaskOutput, args: &RunOnceArgs) {
     let how = done.finished_earlier_ms.map_or("is done, according to its check".to_owned(), |at_ms| {
         format!("was done at {}", format_timestamp(at_ms))
     });

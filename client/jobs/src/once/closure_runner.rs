@@ -10,9 +10,9 @@ use futures_util::future::BoxFuture;
 use sequor_client::{CallError, LockError, protocol::Token};
 use tokio::{sync::oneshot, time::sleep};
 
-use super::{
-    CheckOutcome, ENCLOSING_TASKS, RunOnceAttempt, RunOnceBuilder, RunOnceClaimResult, RunOnceError,
-    RunOnceOutput, TaskAction, TaskResult, WorkError, WorkOutcome,
+use super::{ENCLOSING_TASKS, RunOnceBuilder, RunOnceClaimResult};
+use crate::{
+    CheckOutcome, TaskAction, TaskAttempt, TaskError, TaskOutput, TaskResult, WorkError, WorkOutcome,
 };
 
 type BoxError = Box<dyn Error + Send + Sync>;
@@ -81,9 +81,9 @@ impl RunOnceBuilder {
     /// # Errors
     ///
     /// - The errors of [`RunOnceBuilder::claim`]. A nested call from a spawned task is not detected.
-    /// - [`RunOnceError::Unknown`] if the outcome of this call's work or of an earlier attempt is unknown.
-    /// - [`RunOnceError::Failed`] if the work returns an error that was declared safe.
-    /// - [`RunOnceError::Superseded`] or [`RunOnceError::Unrecorded`] if the work succeeded, and that could not be
+    /// - [`TaskError::Unknown`] if the outcome of this call's work or of an earlier attempt is unknown.
+    /// - [`TaskError::Failed`] if the work returns an error that was declared safe.
+    /// - [`TaskError::Superseded`] or [`TaskError::Unrecorded`] if the work succeeded, and that could not be
     ///   recorded.
     ///
     /// # Panics
@@ -92,7 +92,7 @@ impl RunOnceBuilder {
     pub async fn run<F, T, E>(
         self,
         work: impl FnOnce(Token) -> F + Send + 'static,
-    ) -> Result<RunOnceOutput, RunOnceError>
+    ) -> Result<TaskOutput, TaskError>
     where
         F: Future<Output = Result<T, E>> + Send + 'static,
         T: Into<Bytes>,
@@ -125,17 +125,17 @@ impl RunOnceBuilder {
     }
 }
 
-fn closed() -> RunOnceError {
+fn closed() -> TaskError {
     LockError::Call(CallError::Closed).into()
 }
 
 /// Follows the attempt's actions. The channel `caller` closes when the caller is cancelled.
 async fn follow_actions(
-    attempt: &mut RunOnceAttempt,
+    attempt: &mut TaskAttempt,
     callbacks: &Callbacks,
     work: Work,
     mut caller: oneshot::Sender<()>,
-) -> Result<RunOnceOutput, RunOnceError> {
+) -> Result<TaskOutput, TaskError> {
     let (mut work, mut work_error) = (Some(work), None);
     let mut action = attempt.next_action().await;
     loop {
@@ -178,10 +178,10 @@ async fn follow_actions(
             }
             Ok(TaskAction::Return(done)) => return Ok(done),
             Ok(TaskAction::Fail) => {
-                return Err(work_error.map_or(LockError::Lost.into(), RunOnceError::Failed));
+                return Err(work_error.map_or(LockError::Lost.into(), TaskError::Failed));
             }
-            Err(RunOnceError::Unknown { outcome, .. }) => {
-                return Err(RunOnceError::Unknown { outcome, source: work_error });
+            Err(TaskError::Unknown { outcome, .. }) => {
+                return Err(TaskError::Unknown { outcome, source: work_error });
             }
             Err(error) => return Err(error),
         };

@@ -1,0 +1,39 @@
+//! The result of a read across schedules, in which one undecodable value must not hide the other schedules.
+
+use sequor_client::{KvError, stored::DecodeError};
+
+/// The items that could be decoded, and an error for each key that could not.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listing<T> {
+    /// The decoded items.
+    pub items: Vec<T>,
+    /// The keys whose items are missing. The caller must report them.
+    pub undecodable: Vec<DecodeError>,
+}
+
+impl<T> Default for Listing<T> {
+    fn default() -> Self {
+        Self { items: Vec::new(), undecodable: Vec::new() }
+    }
+}
+
+impl<T> Listing<T> {
+    /// Returns the items, provided that none is missing.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Decode`] for the first undecodable key.
+    pub fn into_complete(self) -> Result<Vec<T>, KvError> {
+        self.undecodable.into_iter().next().map_or(Ok(self.items), |error| Err(error.into()))
+    }
+
+    /// Adds an item, if any, or the error of its key. Returns all other errors.
+    pub(super) fn push(&mut self, read: Result<Option<T>, KvError>) -> Result<(), KvError> {
+        match read {
+            Ok(item) => self.items.extend(item),
+            Err(KvError::Decode(error)) => self.undecodable.push(error),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,164 @@
+//! Lists, resolves and deletes tasks. None of this needs the work, so it applies to the tasks of every front end.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::try_join_all;
+use sequor_client::{
+    Client, KeyValue, Kv, KvError, RangeQuery, Transaction,
+    stored::{KeyKind, is_valid_name},
+};
+
+use super::{
+    RunOnceBuilder,
+    keys::{NAMESPACE, OPEN_TASK, TASKS, task_store},
+};
+use crate::{
+    stored_types::parse_key,
+    task::{StoredState, StoredTask, TaskRecord, TaskResolution, TaskState, TaskSummary, TaskUpdateError},
+};
+
+/// Number of tasks that [`delete_tasks`] deletes concurrently.
+const DELETES_IN_FLIGHT_MAX: u32 = 256;
+
+/// The result of [`delete_tasks`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeletedTasks {
+    /// Number of tasks that were deleted.
+    pub deleted: u64,
+    /// Number of tasks that were kept, because they are running or their outcome is unknown.
+    pub kept: u64,
+}
+
+impl RunOnceBuilder {
+    /// Records an operator's decision about a task that is not done. It uses only the name of this builder, and runs
+    /// nothing. Resolving a done task as done changes nothing, except that it supplies a result if none is stored.
+    ///
+    /// # Errors
+    ///
+    /// - [`TaskUpdateError::NotFound`] if the task does not exist.
+    /// - [`TaskUpdateError::Running`] if the work is running, or the task changes during the call.
+    /// - [`TaskUpdateError::AlreadyDone`] if the task is done.
+    /// - [`TaskUpdateError::ResultTooLarge`] if the result exceeds 16 MiB.
+    /// - [`TaskUpdateError::Kv`] if a request fails.
+    pub async fn resolve(&self, resolution: TaskResolution) -> Result<(), TaskUpdateError> {
+        let task = self.read_idle().await?;
+        self.store()
+            .resolve(&self.options.name, &task, resolution, "an operator", Transaction::new(), Vec::new())
+            .await
+    }
+
+    /// Deletes the task and its result, so that the next call runs its work as a new task. It uses only the name of
+    /// this builder.
+    ///
+    /// # Errors
+    ///
+    /// - [`TaskUpdateError::NotFound`] if the task does not exist.
+    /// - [`TaskUpdateError::Running`] if the work is running, or the task changes during the call.
+    /// - [`TaskUpdateError::Unknown`] if the task's outcome is unknown. Resolve it first.
+    /// - [`TaskUpdateError::Kv`] if a request fails.
+    pub async fn delete(&self) -> Result<(), TaskUpdateError> {
+        let task = self.read_idle().await?;
+        if let Some(record) = task.record.filter(TaskRecord::is_open) {
+            return Err(TaskUpdateError::Unknown(Box::new(self.options.unknown_outcome(&record))));
+        }
+
+        let is_deleted = self.store().replace(task.revision, None).await?;
+        if is_deleted { Ok(()) } else { Err(TaskUpdateError::Running(self.options.name.clone())) }
+    }
+
+    /// Reads a task that exists, and whose work is not running.
+    async fn read_idle(&self) -> Result<StoredTask, TaskUpdateError> {
+        let not_found = || TaskUpdateError::NotFound(self.options.name.clone());
+        if !is_valid_name(&self.options.name) {
+            return Err(not_found());
+        }
+
+        let task = self.store().read().await?;
+        let record = task.record.as_ref().ok_or_else(not_found)?;
+        let holders = self.client.holders(&self.lock_name()).await?;
+        let has_worker = holders.iter().any(|holder| holder.token.is_some_and(|it| it.0 == record.token));
+        if record.state == StoredState::Running && has_worker {
+            return Err(TaskUpdateError::Running(self.options.name.clone()));
+        }
+        Ok(task)
+    }
+}
+
+/// Returns the tasks whose names start with `prefix`, ordered by name.
+///
+/// # Errors
+///
+/// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
+/// [`KvError::Decode`] if a task cannot be decoded.
+pub async fn list_tasks(client: &Client, prefix: &str) -> Result<Vec<TaskSummary>, KvError> {
+    let mut tasks = summaries(client, TASKS.record, prefix).await?;
+    let now_ms = client.time_ms().await?;
+    tasks.retain(|task| task.expires_ms.is_none_or(|expires_ms| now_ms < expires_ms));
+    Ok(tasks)
+}
+
+/// Returns the tasks with an unknown outcome whose names start with `prefix`, ordered by name. The cost does not depend
+/// on the number of tasks that are done.
+///
+/// # Errors
+///
+/// Fails under the same conditions as [`list_tasks`].
+pub async fn unknown_tasks(client: &Client, prefix: &str) -> Result<Vec<TaskSummary>, KvError> {
+    let mut tasks = summaries(client, OPEN_TASK, prefix).await?;
+    tasks.retain(|task| matches!(task.state, TaskState::Unknown(_)));
+    Ok(tasks)
+}
+
+async fn summaries(client: &Client, kind: KeyKind, prefix: &str) -> Result<Vec<TaskSummary>, KvError> {
+    let kv = client.kv();
+    let items = kv.all(RangeQuery::new(kind.names_with_prefix(prefix))).await?.page.items;
+    if items.is_empty() {
+        return Ok(Vec::new());
+    }
+    let holders = client.held_locks(&NAMESPACE.lock_name(prefix)).await?;
+    let tokens: BTreeSet<_> = holders.iter().filter_map(|(_, holder)| Some(holder.token?.0)).collect();
+    // A task that has ended between the two reads has no lock either, but its worker is not lost.
+    let open = kv.all(RangeQuery::new(OPEN_TASK.names_with_prefix(prefix)).keys_only()).await?.page.items;
+    let still_open: BTreeSet<_> = open.iter().map(|item| item.modified).collect();
+    let summary = |item: &KeyValue| {
+        let record = TaskRecord::from_item(item)?;
+        let has_worker = tokens.contains(&record.token) || !still_open.contains(&item.modified);
+        Ok(record.summary(parse_key(item)?.0, item.modified, has_worker))
+    };
+    items.iter().map(summary).collect()
+}
+
+/// Deletes the tasks whose names start with `prefix`, except those that are running or have an unknown outcome. The
+/// next call with a deleted name runs its work as a new task.
+///
+/// # Errors
+///
+/// Returns [`TaskUpdateError::EmptyPrefix`] if `prefix` is empty, and [`TaskUpdateError::Kv`] if a request fails. Some
+/// tasks may then have been deleted.
+pub async fn delete_tasks(client: &Client, prefix: &str) -> Result<DeletedTasks, TaskUpdateError> {
+    if prefix.is_empty() {
+        return Err(TaskUpdateError::EmptyPrefix);
+    }
+
+    let kv = client.kv();
+    let mut counts = DeletedTasks::default();
+    let mut keys = TASKS.record.names_with_prefix(prefix);
+    loop {
+        let items = kv.range(RangeQuery::new(keys.clone()).limit(DELETES_IN_FLIGHT_MAX)).await?.page.items;
+        let Some(last) = items.last() else { return Ok(counts) };
+        keys = keys.remaining_from(&[&last.key[..], b"\0"].concat().into(), false);
+        let deletes: Vec<_> = items.into_iter().map(|item| delete_if_closed(kv.clone(), item)).collect();
+        for is_deleted in try_join_all(deletes).await? {
+            if is_deleted {
+                counts.deleted += 1;
+            } else {
+                counts.kept += 1;
+            }
+        }
+    }
+}
+
+async fn delete_if_closed(kv: Kv, item: KeyValue) -> Result<bool, KvError> {
+    let store = task_store(kv, parse_key(&item)?.0);
+    Ok(!TaskRecord::from_item(&item)?.is_open() && store.replace(item.modified, None).await?)
+}
