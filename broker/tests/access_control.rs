@@ -5,12 +5,12 @@ use sequor_broker::core::ClientId;
 use sequor_client::protocol::{
     AUDIT_ENTRIES_MAX, AclRule, AnnotateRequest, AuditEntry, BackupChunkRequest, BrokerId,
     ChangeMemberRequest, ChangeTopicRequest, Compare, CompareOp, Epoch, FenceScope, GetEndRequest,
-    GetStatusRequest, IdempotencyKey, Instance, InvalidRequestPart, KeepAliveRequest, KeyRange,
+    GetStatusRequest, IdempotencyKey, Instance, InvalidRequestPart, KeepAliveRequest, KeyRange, LeaseId,
     ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
     ListTopicsRequest, MemberChange, OPERATIONS, Offset, Op, OpenSessionRequest, ProducerId, RangeQuery,
     RangeRequest, Rejection, Request, ResolveRequest, Response, RetainRequest, RetireRequest, Revision,
     RevokeRequest, Sequence, SessionPurpose, SubscribeRequest, TopicChange, TopicRetention, TrimRequest,
-    TxnBranch, TxnRequest, WatchRequest,
+    TxnBranch, TxnRequest, WatchQuery,
     stored::{StoredValue as _, kinds},
 };
 
@@ -65,7 +65,7 @@ fn operations(producer: ProducerId) -> Vec<(Request, &'static str)> {
         ),
         (transact(1, vec![Op::put("invoices/1", "x")]), "write keys:invoices/"),
         (RangeRequest { query: RangeQuery::new(keys()), history: false }.into(), "read keys:invoices/"),
-        (WatchRequest::new(keys()).into(), "read keys:"),
+        (WatchQuery::new(keys()).into(), "read keys:"),
         (RetainRequest { oldest: None, history_ms: Some(1000) }.into(), "admin"),
         (ListFencesRequest { from: None, limit: 9 }.into(), "read log"),
         (SubscribeRequest::all(Offset(0)).into(), "read log"),
@@ -204,7 +204,7 @@ fn forbidden_keys_cannot_be_read_or_changed_indirectly() {
     let compares = [
         Compare::Value(secret(), CompareOp::Less, "y".into()),
         Compare::Version(all(), CompareOp::Equal, 1),
-        Compare::Lease(secret(), CompareOp::Equal, ProducerId(0)),
+        Compare::Lease(secret(), CompareOp::Equal, LeaseId(0)),
     ];
     let comparing = compares.into_iter().map(|compare| match transact(3, vec![own()]) {
         Request::Txn(txn) => TxnRequest { when: vec![compare], ..txn }.into(),
@@ -219,13 +219,13 @@ fn forbidden_keys_cannot_be_read_or_changed_indirectly() {
         Op::put(rule, ""),
         Op::delete(KeyRange::between(&b"\0"[..], &b"\x01"[..])),
         Op::Unfence(FenceScope::Prefix("secret".into())),
-        Op::Fence { scope: FenceScope::Prefix("own/".into()), lease: foreign.id },
+        Op::Fence { scope: FenceScope::Prefix("own/".into()), lease: foreign.id.into() },
     ];
     let ops = ops.into_iter().map(|op| transact(4, vec![Op::put("own/3", "x"), op]));
     let reads = [
         RangeRequest { query: RangeQuery::new(secret()).at(Revision(1)), history: false }.into(),
         RangeRequest { query: RangeQuery::new(secret()), history: true }.into(),
-        WatchRequest::new(all()).into(),
+        WatchQuery::new(all()).into(),
         SubscribeRequest::all(Offset(0)).into(),
     ];
     for request in comparing.chain(ops).chain(reads) {

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use sequor_client::{
-    Client, Config, KeyRange, Offset, Record, RecordFilter, TailError, Transaction, WatchEvent, WatchRequest,
+    Client, KeyRange, Offset, Record, RecordFilter, TailError, Transaction, WatchEvent, WatchQuery,
     WriteOutcome, protocol::batch::BatchBuilder,
 };
 use sequor_sim::simulate;
@@ -41,7 +41,7 @@ fn records_can_be_read_in_batches_and_as_streams() {
     simulate(1, 1, |cluster| async move {
         let client = cluster.client().await.unwrap();
         let mut watch =
-            client.kv().watch(WatchRequest::new(KeyRange::prefix("k")).with_snapshot()).await.unwrap();
+            client.kv().watch(WatchQuery::new(KeyRange::prefix("k")).with_snapshot()).await.unwrap();
         assert!(matches!(watch.next().await, Some(Ok(WatchEvent::Reset))));
         let producer = client.producer("orders").open().await.unwrap();
         let sent: Vec<_> =
@@ -137,8 +137,8 @@ fn every_kind_of_write_sets_the_timestamp() {
 #[test]
 fn a_watch_or_tail_beyond_the_limit_is_rejected_and_the_others_continue() {
     simulate(1, 1, |cluster| async move {
-        let client = Client::connect(&Config { subscriptions: 2, ..cluster.client_config() }).await.unwrap();
-        let watch = async || client.kv().watch(WatchRequest::new(KeyRange::all())).await;
+        let client = Client::connect(&cluster.client_config().with_subscriptions(2)).await.unwrap();
+        let watch = async || client.kv().watch(WatchQuery::new(KeyRange::all())).await;
         let (watcher, mut tail) = (watch().await.unwrap(), client.tail(Offset(0)).await.unwrap());
         for error in
             [watch().await.unwrap_err().to_string(), client.tail(Offset(0)).await.unwrap_err().to_string()]
@@ -155,8 +155,7 @@ fn a_watch_or_tail_beyond_the_limit_is_rejected_and_the_others_continue() {
 #[test]
 fn outage_is_counted_once_and_try_send_fails_without_capacity() {
     simulate(1, 1, |cluster| async move {
-        let config =
-            Config { in_flight_bytes: 1 << 20, request_timeout: 30 * SECOND, ..cluster.client_config() };
+        let config = cluster.client_config().with_in_flight_bytes(1 << 20).with_request_timeout(30 * SECOND);
         let client = Client::connect(&config).await.unwrap();
         let (producer, large) =
             (client.producer("p").open().await.unwrap(), || Record::new(vec![0; 600_000]));

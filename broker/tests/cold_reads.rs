@@ -6,7 +6,7 @@ use sequor_client::{
     protocol::{
         BackupChunkRequest, BackupChunkResponse, Compare, CompareOp, Epoch, KeyRange, Offset, Op, OpResult,
         ProducerId, RangeQuery, RangeRequest, Request, RequestId, RequestMetadata, Response, Sequence,
-        SubscribeRequest, TxnResponse, WatchRequest,
+        SubscribeRequest, TransactionResult, WatchQuery,
     },
 };
 use sequor_wal::deserialize_entries;
@@ -48,7 +48,7 @@ fn pending_disk_reads(cluster: &mut ManualCluster) -> Vec<DiskReadTask> {
 fn has_value(response: &Response) -> bool {
     let items = match response {
         Response::Range(ranged) => &ranged.page.items,
-        Response::Txn(TxnResponse { results, .. }) => match &results[..] {
+        Response::Txn(TransactionResult { results, .. }) => match &results[..] {
             [OpResult::Get(selection)] => &selection.items,
             _ => return false,
         },
@@ -107,7 +107,9 @@ fn transaction_comparing_a_cold_value_keeps_its_order_within_its_producer() {
         responses.extend(std::iter::from_fn(|| cluster.poll_response()));
     }
     let has_failed_compare = |response: &Response| match response {
-        Response::Txn(TxnResponse { failed_compare: has_failed_compare, .. }) => has_failed_compare.is_some(),
+        Response::Txn(TransactionResult { failed_compare: has_failed_compare, .. }) => {
+            has_failed_compare.is_some()
+        }
         other => panic!("rejected: {other:?}"),
     };
     let answered: Vec<_> =
@@ -161,7 +163,7 @@ fn tails_and_watches_wait_for_cold_data_and_miss_nothing() {
     let (mut cluster, _) = with_cold_value();
     let requests = [
         Request::Subscribe(SubscribeRequest::all(Offset(0))),
-        Request::Watch(WatchRequest::new(KeyRange::one("key")).with_snapshot()),
+        Request::Watch(WatchQuery::new(KeyRange::one("key")).with_snapshot()),
     ];
     for (session, request) in (10..).zip(requests) {
         let caller =

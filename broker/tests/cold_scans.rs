@@ -3,7 +3,7 @@
 use sequor_broker::core::{OutgoingResponse, RequestOrigin, StreamId};
 use sequor_client::protocol::{
     Acks, AppendRequest, Epoch, GetEndRequest, KeyRange, Offset, OffsetSpec, Op, RecordFilter, Request,
-    RequestMetadata, Response, RetainRequest, Revision, Sequence, SubscribeRequest, WatchRequest,
+    RequestMetadata, Response, RetainRequest, Revision, Sequence, SubscribeRequest, WatchQuery,
     batch::BatchBuilder,
 };
 
@@ -106,7 +106,7 @@ fn scans_and_dense_topics_read_ahead_and_a_sparse_topic_does_not() {
 fn watches_and_searches_cause_no_page_fault() {
     let mut cluster = cluster_with_records();
     let mut changes = 0;
-    let watch = WatchRequest::new(KeyRange::one("key")).since(Revision(2));
+    let watch = WatchQuery::new(KeyRange::one("key")).since(Revision(2));
     serve_cold(&mut cluster, watch.into(), |response| {
         if let Response::Changes(batch) = response {
             changes += batch.items.len() as u64;

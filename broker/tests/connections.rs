@@ -34,7 +34,7 @@ fn unused_address() -> String {
 
 /// Connects with a very long timeout, and returns the expected error.
 async fn connect_error(config: Config) -> ConnectError {
-    Client::connect(&Config { request_timeout: Duration::from_secs(600), ..config }).await.unwrap_err()
+    Client::connect(&config.with_request_timeout(Duration::from_secs(600))).await.unwrap_err()
 }
 
 #[test]
@@ -44,16 +44,17 @@ fn silent_broker_fails_at_the_timeout_and_closed_port_fails_quickly() {
         let address = silent.local_addr().unwrap().to_string();
         let (brokers, deadline) = (vec![member(2, &address)], Duration::from_millis(300));
         let error =
-            Client::connect(&Config { brokers, request_timeout: deadline, ..cluster.client_config() })
+            Client::connect(&cluster.client_config().with_brokers(brokers).with_request_timeout(deadline))
                 .await
                 .unwrap_err();
         assert!(matches!(error, ConnectError::Unreachable { .. }), "{error}");
         assert!(error.to_string().contains(&format!("broker 2 at {address}")), "{error}");
 
         let brokers = vec![member(1, &unused_address())];
-        let error =
-            connect_error(Config { brokers, unreachable_timeout: Duration::ZERO, ..cluster.client_config() })
-                .await;
+        let error = connect_error(
+            cluster.client_config().with_brokers(brokers).with_unreachable_timeout(Duration::ZERO),
+        )
+        .await;
         assert!(matches!(error, ConnectError::NotListening { .. }), "{error}");
     });
 }
@@ -64,26 +65,26 @@ fn permanent_connect_errors_fail_fast_unless_one_broker_accepts_the_client() {
         let clusters = [Cluster::start(1).await.unwrap(), Cluster::start(1).await.unwrap()];
         let [own, other] = clusters.each_ref().map(Cluster::client_config);
         let tls = |ca: &Config, client: &Config| TlsFiles { ca: ca.tls.ca.clone(), ..client.tls.clone() };
-        let error = connect_error(Config { tls: tls(&other, &own), ..own.clone() }).await;
+        let error = connect_error(own.clone().with_tls(tls(&other, &own))).await;
         assert!(
             matches!(&error, ConnectError::Rejected(cause) if matches!(**cause, BrokerConnectionError::WrongCluster { .. }))
         );
         assert!(error.to_string().starts_with("the broker at 127.0.0.1:"), "{error}");
         assert!(error.to_string().contains(" belongs to another cluster: "), "{error}");
 
-        let error = connect_error(Config { tls: tls(&own, &other), ..own.clone() }).await;
+        let error = connect_error(own.clone().with_tls(tls(&own, &other))).await;
         assert!(
             matches!(&error, ConnectError::Rejected(cause) if matches!(**cause, BrokerConnectionError::ClientCertificate { .. }))
         );
         assert!(error.to_string().contains(&other.tls.cert.display().to_string()), "{error}");
 
         let address = &own.brokers[0].address;
-        let error = connect_error(Config { brokers: vec![member(1, "127.0.0.1")], ..own.clone() }).await;
+        let error = connect_error(own.clone().with_brokers(vec![member(1, "127.0.0.1")])).await;
         assert!(error.to_string().contains("write HOST:PORT"), "{error}");
 
         let brokers =
             vec![member(1, address), member(2, &other.brokers[0].address), member(3, &unused_address())];
-        Client::connect(&Config { brokers, ..own.clone() }).await.unwrap();
+        Client::connect(&own.clone().with_brokers(brokers)).await.unwrap();
     });
 }
 
@@ -93,7 +94,7 @@ fn client_leaves_a_stale_nat_entry_by_a_new_source_port() {
         let (broker, mut is_stale) = (address_of(&cluster, SOLE_BROKER), true);
         let nat = udp_proxy(move || (!std::mem::take(&mut is_stale)).then_some(broker)).await;
         let brokers = vec![member(1, &nat.to_string())];
-        let client = Client::connect(&Config { brokers, ..cluster.client_config() }).await.unwrap();
+        let client = Client::connect(&cluster.client_config().with_brokers(brokers)).await.unwrap();
         assert_eq!(append(&open(&client).await, "x").await, 0);
     });
 }

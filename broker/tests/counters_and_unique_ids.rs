@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use sequor_client::{
     CasResult, IdAllocationError, IdGenerator, IdGeneratorStatus, IdReservation,
-    protocol::{ProducerId, Rejection, Revision},
+    protocol::{LeaseId, Rejection, Revision},
 };
 use sequor_sim::{SimulatedCluster, simulate};
 use tokio::{task::JoinSet, time::sleep};
@@ -137,7 +137,7 @@ fn each_invalid_id_request_has_its_own_error() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
         let (ids, unnamed) = (client.ids("order"), client.ids(""));
-        let reservation = IdReservation { range: 0..1, claim: ProducerId(1) };
+        let reservation = IdReservation { range: 0..1, claim: LeaseId(1) };
         assert!(matches!(unnamed.take(1).await, Err(IdAllocationError::InvalidName)));
         assert!(matches!(unnamed.confirm(&reservation).await, Err(IdAllocationError::InvalidName)));
         assert!(matches!(unnamed.stats().await, Err(IdAllocationError::InvalidName)));
@@ -175,7 +175,7 @@ fn audit_finds_a_counter_that_was_set_back() {
 
 #[test]
 fn text_form_of_a_reservation_has_its_last_id() {
-    let reservation = IdReservation { range: 42..44, claim: ProducerId(4711) };
+    let reservation = IdReservation { range: 42..44, claim: LeaseId(4711) };
     assert_eq!(reservation.to_string(), "42-43/4711");
     assert_eq!("42-43/4711".parse::<IdReservation>().unwrap(), reservation);
     for invalid in ["42", "42-43", "43-42/1", "a-b/c", "0-18446744073709551615/1"] {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sequor_client::{
-    AppendError, Client, Config, ElectionError, Record,
+    AppendError, Client, ElectionError, Record,
     protocol::{FenceScope, Sequence},
 };
 use sequor_sim::simulate;
@@ -36,7 +36,7 @@ fn only_candidate_campaigns_again_after_any_outage() {
     for ttl in [2 * SECOND, 600 * SECOND] {
         for_each_outage(async |cluster, outage, duration| {
             let process = cluster.process();
-            let config = Config { request_timeout: 3 * SECOND, ..process.client_config() };
+            let config = process.client_config().with_request_timeout(3 * SECOND);
             let client = Client::connect(&config).await.unwrap();
             let leader = process.spawn(write_values(client.clone(), ttl, 10));
             sleep(3 * SECOND).await;

@@ -6,7 +6,7 @@ use futures_util::future::try_join_all;
 use raft::eraftpb::MessageType;
 use sequor_broker::core::{RequestOrigin, StreamId};
 use sequor_client::{
-    Client, KeyRange, Record, WatchEvent, WatchRequest,
+    Client, KeyRange, Record, WatchEvent, WatchQuery,
     protocol::{
         BrokerId, Offset, ReadConsistency, RecordFilter, Rejection, RequestId, RequestMetadata, Response,
         SubscribeRequest,
@@ -166,7 +166,7 @@ fn readers_leave_each_failed_follower_within_two_seconds_and_end_up_on_the_leade
             let (writer, reader) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
             let producer = writer.producer("a").open().await.unwrap();
             let mut tail = reader.tail(Offset(0)).await.unwrap();
-            let mut watcher = reader.kv().watch(WatchRequest::new(KeyRange::one("key"))).await.unwrap();
+            let mut watcher = reader.kv().watch(WatchQuery::new(KeyRange::one("key"))).await.unwrap();
             let mut avoided = None;
             for offset in 0..2 {
                 // Simulated time passes, in which the readers settle and the previous fault ends.

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use sequor_client::{
-    AppendError, BrokerConnectionError, CallError, CasResult, Client, Compare, CompareOp, Config, KeyRange,
-    KeyValue, Kv, KvError, Op, RangeQuery, Record, Transaction, WatchEvent, WatchRequest, Watcher,
+    AppendError, BrokerConnectionError, CallError, CasResult, Client, Compare, CompareOp, KeyRange, KeyValue,
+    Kv, KvError, Op, RangeQuery, Record, Transaction, WatchEvent, WatchQuery, Watcher,
     protocol::{BrokerId, KeyChange, Offset, OpResult, ReadConsistency, Rejection, Revision},
 };
 use tokio::time::timeout;
@@ -239,7 +239,7 @@ struct WatchMirror {
 }
 
 impl WatchMirror {
-    async fn new(kv: &Kv, watch: WatchRequest) -> Self {
+    async fn new(kv: &Kv, watch: WatchQuery) -> Self {
         let watcher = kv.watch(watch).await.unwrap();
         Self { watcher, keys: BTreeMap::new(), until: Revision(0) }
     }
@@ -279,7 +279,7 @@ fn watcher_receives_each_change_in_order() {
         let kv = client.kv();
         kv.put("a/1", "one").await.unwrap();
         kv.put("b", "not watched").await.unwrap();
-        let watch = WatchRequest::new(KeyRange::prefix("a/")).with_previous();
+        let watch = WatchQuery::new(KeyRange::prefix("a/")).with_previous();
         let mut all = WatchMirror::new(&kv, watch.clone().with_snapshot()).await;
         assert_eq!(all.catch_up(Revision(3)).await, ["begin", "a/1: one"]);
         let several = Transaction::new()
@@ -308,7 +308,7 @@ fn watcher_receives_each_change_in_order() {
 
         // A watch from the current revision misses no write that follows its creation.
         for n in 0..20 {
-            let mut now = WatchMirror::new(&kv, WatchRequest::new(KeyRange::one("now"))).await;
+            let mut now = WatchMirror::new(&kv, WatchQuery::new(KeyRange::one("now"))).await;
             kv.put("now", n.to_string()).await.unwrap();
             assert_eq!(now.catch_up(Revision(8 + n)).await, [format!("now: {n}")]);
         }
@@ -322,7 +322,7 @@ fn watcher_receives_previous_values_for_a_range_delete() {
         let puts = (0..400).map(|n| Op::put(format!("k/{n}"), vec![b'x'; 2000]));
         kv.transact(puts.fold(Transaction::new(), Transaction::then)).await.unwrap();
         kv.put("large", vec![b'x'; 400_000]).await.unwrap();
-        let mut watcher = WatchMirror::new(&kv, WatchRequest::new(KeyRange::all()).with_previous()).await;
+        let mut watcher = WatchMirror::new(&kv, WatchQuery::new(KeyRange::all()).with_previous()).await;
         kv.delete(KeyRange::prefix("k/")).await.unwrap();
         kv.put("large", "small").await.unwrap();
         let events = watcher.catch_up(Revision(5)).await;
@@ -339,7 +339,7 @@ fn watcher_receives_an_event_for_each_key_of_a_large_range_delete() {
         for _ in 0..2 {
             kv.transact(puts().fold(Transaction::new(), Transaction::then)).await.unwrap();
         }
-        let mut watcher = WatchMirror::new(&kv, WatchRequest::new(KeyRange::between("k/1", "k/8"))).await;
+        let mut watcher = WatchMirror::new(&kv, WatchQuery::new(KeyRange::between("k/1", "k/8"))).await;
         let both = [KeyRange::between("k/0", "k/5"), KeyRange::between("k/2", "k/9")];
         let delete = both.map(Op::delete).into_iter().fold(Transaction::new(), Transaction::then);
         let done =
@@ -388,8 +388,7 @@ fn watcher_finds_the_next_change_after_many_records() {
             producer.append(Record::new(vec![b'x'; 500_000])).await.unwrap();
         }
         kv.put("k", "behind").await.unwrap();
-        let mut watcher =
-            WatchMirror::new(&kv, WatchRequest::new(KeyRange::one("k")).since(Revision(3))).await;
+        let mut watcher = WatchMirror::new(&kv, WatchQuery::new(KeyRange::one("k")).since(Revision(3))).await;
         let events = timeout(EVENT_TIMEOUT, watcher.catch_up(Revision(3))).await;
         assert_eq!(events.expect("the watch makes no progress"), ["k: behind"]);
     });
@@ -399,7 +398,7 @@ fn watcher_finds_the_next_change_after_many_records() {
 fn watcher_misses_nothing_despite_leader_crashes() {
     with_cluster(3, |cluster, client| async move {
         let kv = client.kv();
-        let mut watcher = WatchMirror::new(&kv, WatchRequest::new(KeyRange::all()).with_snapshot()).await;
+        let mut watcher = WatchMirror::new(&kv, WatchQuery::new(KeyRange::all()).with_snapshot()).await;
         assert_eq!(
             watcher.catch_up(Revision(1)).await,
             ["begin"],
@@ -462,7 +461,7 @@ fn followers_serve_reads_and_the_last_broker_serves_only_stale_reads() {
         }
         let left = kv.with_reads(ReadConsistency::Stale);
         assert_eq!(get(&left, "round").await, Some("49".to_owned()));
-        let short_timeout = Config { request_timeout: Duration::from_secs(1), ..cluster.client_config() };
+        let short_timeout = cluster.client_config().with_request_timeout(Duration::from_secs(1));
         let other = Client::connect(&short_timeout).await.unwrap().kv();
         assert_eq!(get(&other.with_reads(ReadConsistency::Stale), "round").await, Some("49".to_owned()));
         other
@@ -543,7 +542,7 @@ fn old_revisions_are_kept_for_the_configured_retention() {
 #[test]
 fn every_error_includes_the_cause_of_an_unreachable_cluster() {
     with_cluster(1, |cluster, client| async move {
-        let config = Config { request_timeout: Duration::from_secs(3), ..client.config().clone() };
+        let config = client.config().clone().with_request_timeout(Duration::from_secs(3));
         let client = Client::connect(&config).await.unwrap();
         let producer = client.producer("p").open().await.unwrap();
         cluster.terminate(BrokerId(1)).await.unwrap();

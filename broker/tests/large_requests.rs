@@ -7,8 +7,8 @@ use sequor_client::{
     core::Transaction,
     protocol::{
         AclRule, Compare, CompareOp, GetStatusRequest, InvalidRequestPart, KeyRange, LimitedResourceKind, Op,
-        ProducerId, QuotaKind, RangeQuery, RangeRequest, RangeResponse, Rejection, RequestId, Response,
-        RetainRequest, RetryClass, Revision, RevokeRequest, WatchRequest, frame,
+        ProducerId, QuotaKind, RangeQuery, RangeRequest, RangeResult, Rejection, RequestId, Response,
+        RetainRequest, RetryClass, Revision, RevokeRequest, WatchQuery, frame,
         limits::{
             BULK_DELETION_KEYS, BULK_DELETIONS_MAX, KV_KEY_BYTES_MAX, LEASE_KEYS_BYTES_MAX,
             STATUS_QUOTAS_MAX, TRANSACTION_WORK_UNITS_MAX,
@@ -33,7 +33,7 @@ fn on_lease(lease: ProducerId, keys: impl Iterator<Item = Bytes>) -> impl Iterat
 }
 
 /// Reads one page, which has to fit its frame.
-fn page(cluster: &mut ManualCluster, query: RangeQuery, history: bool) -> RangeResponse {
+fn page(cluster: &mut ManualCluster, query: RangeQuery, history: bool) -> RangeResult {
     let response = cluster.call(RangeRequest { query, history }.into());
     frame::encode_response(RequestId(1), &response).unwrap();
     let Response::Range(page) = response else { panic!("{response:?}") };
@@ -258,8 +258,7 @@ fn replay_from_revision_zero_may_start_with_a_partial_revision() {
     let mut cluster = ManualCluster::with_leader();
     cluster.commit((0..3).map(|number| Op::put(key(number, 8), vec![0; 200_000])));
     cluster.call(
-        WatchRequest { replay_from_log: true, ..WatchRequest::new(KeyRange::all()).since(Revision(0)) }
-            .into(),
+        WatchQuery { replay_from_log: true, ..WatchQuery::new(KeyRange::all()).since(Revision(0)) }.into(),
     );
     let delivery = cluster.core(1).poll_delivery(1000).unwrap().response;
     let Response::Changes(changes) = delivery else { panic!("{delivery:?}") };

@@ -8,7 +8,7 @@ use sequor_client::{
     Transaction,
     core::NotAppliedError,
     protocol::{
-        Epoch, FenceScope, Instance, LeaseInfo, ListLeasesRequest, OpenSessionRequest, ProducerId, Rejection,
+        Epoch, FenceScope, Instance, LeaseId, LeaseInfo, ListLeasesRequest, OpenSessionRequest, Rejection,
         SessionPurpose, Token,
     },
 };
@@ -18,12 +18,17 @@ use crate::harness::{connect, with_cluster};
 
 const TTL: Duration = Duration::from_secs(2);
 
-fn put(key: &'static str, lease: ProducerId) -> Transaction {
+fn put(key: &'static str, lease: LeaseId) -> Transaction {
     Transaction::new().then(Op::put(key, "here").with_lease(lease))
 }
 
-async fn get(client: &Client, session: ProducerId) -> LeaseInfo {
-    client.call(ListLeasesRequest::one(session, Bytes::new())).await.unwrap().only(session).unwrap()
+async fn get(client: &Client, session: LeaseId) -> LeaseInfo {
+    client
+        .call(ListLeasesRequest::one(session.into(), Bytes::new()))
+        .await
+        .unwrap()
+        .only(session.into())
+        .unwrap()
 }
 
 /// Extracts the broker's rejection from an error.
@@ -38,10 +43,10 @@ fn rejection(error: KvError) -> Rejection {
 #[test]
 fn rejected_writes_leave_no_sessions_behind() {
     with_cluster(1, |_cluster, client| async move {
-        let (kv, unknown_lease) = (client.kv(), ProducerId(1_000_000));
+        let (kv, unknown_lease) = (client.kv(), LeaseId(1_000_000));
         let sessions = async || {
             let all =
-                ListLeasesRequest { from: ProducerId(0), limit: 1000, keys_from: Bytes::new(), keys: 1 };
+                ListLeasesRequest { from: LeaseId(0).into(), limit: 1000, keys_from: Bytes::new(), keys: 1 };
             client.call(all).await.unwrap().leases.len()
         };
         let before = sessions().await;
@@ -89,7 +94,7 @@ fn revoking_a_lease_deletes_its_keys_atomically() {
         assert_eq!(info.keys, ["a", "c"]);
         let before = kv.revision().await.unwrap().0;
         let id = lease.id();
-        assert!(client.retire(id, Epoch(1)).await.is_err(), "a lease has no name to retire");
+        assert!(client.retire(id.into(), Epoch(1)).await.is_err(), "a lease has no name to retire");
         lease.revoke().await.unwrap();
         assert_eq!(kv.revision().await.unwrap().0, before.plus(1), "in one revision");
         assert!(kv.get("a").await.unwrap().is_none() && kv.get("c").await.unwrap().is_none());
@@ -97,7 +102,7 @@ fn revoking_a_lease_deletes_its_keys_atomically() {
         client.revoke(id).await.expect("revocation is idempotent");
         let gone = Rejection::NoSuchLease { lease: id };
         assert_eq!(rejection(kv.transact(put("d", id)).await.unwrap_err()), gone);
-        let unknown_lease = ProducerId(1_000_000);
+        let unknown_lease = LeaseId(1_000_000);
         let error = client.revoke(unknown_lease).await.unwrap_err();
         assert!(
             matches!(error, CallError::Rejected(Rejection::NoSuchLease { lease }) if lease == unknown_lease),
@@ -135,7 +140,7 @@ fn unrenewed_lease_expires_but_not_before_its_ttl() {
             .await
             .unwrap()
             .id;
-        kv.transact(put("a", lease)).await.unwrap();
+        kv.transact(put("a", lease.into())).await.unwrap();
         while kv.get("a").await.unwrap().is_some() {}
         assert!(started.elapsed() >= Duration::from_millis(ttl_ms), "after {:?}", started.elapsed());
     });

@@ -3,8 +3,8 @@
 use std::{convert::Infallible, num::NonZeroU32, time::Duration};
 
 use sequor_client::{
-    AclError, AppendOnceError, CallError, Client, Config, ConnectError, ConsumerError, KeyRange, KvError,
-    LockError, Op, RangeQuery, Record, Transaction, UnprocessedPolicy,
+    AclError, AppendOnceError, CallError, Client, ConnectError, ConsumerError, KeyRange, KvError, LockError,
+    Op, RangeQuery, Record, Transaction, UnprocessedPolicy,
     protocol::{
         AclRule, BrokerId, ChangeMemberRequest, FenceScope, InvalidRequestPart, MemberChange, Offset,
         QuotaKind, Rejection, Sequence, batch::BatchBuilder, limits::BATCH_BYTES_MAX,
@@ -238,7 +238,7 @@ fn member_address_without_a_valid_host_and_port_is_rejected() {
 fn request_timeout_out_of_range_is_rejected_by_connect_and_clamped_by_a_producer() {
     with_client(async |client| {
         for request_timeout in [Duration::ZERO, Duration::MAX] {
-            let config = Config { request_timeout, ..client.config().clone() };
+            let config = client.config().clone().with_request_timeout(request_timeout);
             assert_fails!(Client::connect(&config).await, ConnectError::InvalidTimeout(_));
         }
         let producer = client.producer("p").request_timeout(Duration::MAX).open().await.unwrap();

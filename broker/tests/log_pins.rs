@@ -3,7 +3,7 @@
 use sequor_broker::core::{HOLD_LEASE_US, Subscription, TransferId, applied_state::snapshot::Snapshot};
 use sequor_client::protocol::{
     BrokerId, KeyChange, KeyRange, KeyValue, LogPinHolder, Offset, Op, RangeQuery, RangeRequest,
-    RecordFilter, Response, RetainRequest, Revision, TopicRetention, WatchRequest,
+    RecordFilter, Response, RetainRequest, Revision, TopicRetention, WatchQuery,
 };
 use sequor_state::entry_effects::FEATURE_LEVEL;
 
@@ -29,7 +29,7 @@ fn read_history(
     newest: Revision,
 ) -> (Vec<KeyChange>, Vec<Vec<KeyValue>>) {
     let keys = KeyRange::prefix("app/");
-    let watch = WatchRequest { previous: true, ..WatchRequest::new(keys.clone()).since(oldest.plus(1)) };
+    let watch = WatchQuery { previous: true, ..WatchQuery::new(keys.clone()).since(oldest.plus(1)) };
     cluster.call(watch.into());
     let mut changes = Vec::new();
     let mut watcher = None;

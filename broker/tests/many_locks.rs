@@ -6,7 +6,7 @@ use std::{convert::Infallible, time::Duration};
 
 use futures_util::future::try_join_all;
 use sequor_client::{
-    CallError, Client, KeyRange, Lock, Op, RangeQuery, Record, Transaction, WatchEvent, WatchRequest,
+    CallError, Client, KeyRange, Lock, Op, RangeQuery, Record, Transaction, WatchEvent, WatchQuery,
     protocol::{
         FenceScope, InvalidRequestPart, Rejection, Token,
         limits::{TOKENS_MAX, UNSCOPED_TOKENS_MAX},
@@ -180,7 +180,7 @@ fn a_watch_of_an_unchanged_key_catches_up_without_searching_the_log() {
             kv.put("other", vec![0; 512 << 10]).await.unwrap();
         }
         let (newest, _) = kv.revision().await.unwrap();
-        let watch = |from| kv.watch(WatchRequest::new(KeyRange::one("key")).since(from));
+        let watch = |from| kv.watch(WatchQuery::new(KeyRange::one("key")).since(from));
         assert_eq!(watch(written.plus(1)).await.unwrap().recv().await.unwrap(), WatchEvent::Progress(newest));
         assert!(matches!(watch(written).await.unwrap().recv().await.unwrap(), WatchEvent::Changed(_)));
     });

@@ -54,7 +54,7 @@ fn other_requests_of_the_same_entry_are_written_and_get_one_response() {
 fn with_failing_expiry() -> (ManualCluster, ProducerId) {
     let mut cluster = ManualCluster::with_leader();
     let lease = cluster.grant(500);
-    let fence = Op::Fence { scope: FenceScope::Prefix("fenced/".into()), lease };
+    let fence = Op::Fence { scope: FenceScope::Prefix("fenced/".into()), lease: lease.into() };
     let response =
         cluster.transact(Transaction::new().then(fence).then(Op::put("lock", "").with_lease(lease)));
     let Response::Txn(done) = response else { panic!("{response:?}") };
@@ -82,7 +82,7 @@ fn a_lease_whose_expiry_panics_accepts_no_renewal_and_no_fenced_write() {
         "{fenced:?}"
     );
     let attached = cluster.transact(Transaction::new().then(Op::put("new", "").with_lease(expired)));
-    assert_eq!(attached, Response::Rejected(Rejection::NoSuchLease { lease: expired }));
+    assert_eq!(attached, Response::Rejected(Rejection::NoSuchLease { lease: expired.into() }));
     cluster.commit([Op::put("unrelated", "").with_lease(other)]);
     assert_states_are_equal(&mut cluster);
 }

@@ -7,7 +7,7 @@ use sequor_broker::testing::Cluster;
 use sequor_client::{
     AppendAck, AppendError, AppendOnceError, AppendOnceResult, Client, OpenProducerError, Producer, Record,
     core,
-    protocol::{Acks, Offset, Rejection, ResolveResponse, Sequence, batch::BatchBuilder},
+    protocol::{Acks, Offset, Rejection, Sequence, SequenceOutcome, batch::BatchBuilder},
 };
 
 use crate::record_helpers::read;
@@ -53,7 +53,7 @@ async fn newer_epoch_writes_and_the_older_producer_is_fenced() -> TestResult {
     // A producer that reopens the name can resolve which epoch wrote a record.
     let again = client.producer("job").open().await?;
     let wrote = client.resolve(again.initial_state().id, again.epoch(), Sequence(0), false).await?;
-    assert_eq!(wrote, ResolveResponse::Committed { offset: Some(Offset(0)), epoch: Some(second.epoch()) });
+    assert_eq!(wrote, SequenceOutcome::Committed { offset: Some(Offset(0)), epoch: Some(second.epoch()) });
     Ok(())
 }
 
@@ -196,10 +196,10 @@ async fn producers_can_be_listed_aborted_and_retired() -> TestResult {
     client.producer("a").open().await?;
     let (id, epoch) = (producer.initial_state().id, producer.epoch());
     let resolve = |number, abort| client.resolve(id, epoch, Sequence(number), abort);
-    let written = ResolveResponse::Committed { offset: Some(Offset(1)), epoch: Some(epoch) };
+    let written = SequenceOutcome::Committed { offset: Some(Offset(1)), epoch: Some(epoch) };
     assert_eq!(resolve(1, true).await?, written);
-    assert_eq!(resolve(3, false).await?, ResolveResponse::Unwritten);
-    assert_eq!(resolve(3, true).await?, ResolveResponse::Aborted);
+    assert_eq!(resolve(3, false).await?, SequenceOutcome::Unwritten);
+    assert_eq!(resolve(3, true).await?, SequenceOutcome::Aborted);
     assert_eq!(client.lookup("b").await?.map(|info| info.next), Some(Sequence(4)));
     assert_eq!(client.lookup("c").await?, None);
     let listed = client.producers("", 1).await?;
@@ -232,7 +232,7 @@ async fn session_lives_while_its_producer_exists_and_expires_soon_after() -> Tes
         loop {
             match client.resolve(id, sequor_client::protocol::Epoch(1), Sequence(0), false).await {
                 Err(sequor_client::CallError::Rejected(Rejection::SessionExpired)) => return,
-                Ok(ResolveResponse::Committed { .. }) => tokio::time::sleep(Duration::from_millis(20)).await,
+                Ok(SequenceOutcome::Committed { .. }) => tokio::time::sleep(Duration::from_millis(20)).await,
                 other => panic!("{other:?}"),
             }
         }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use sequor_broker::core::ClientId;
 use sequor_client::{
-    Client, Config,
+    Client,
     protocol::{
         AclRule, IdempotencyKey, Instance, KeyRange, LimitedResourceKind, Op, OpenSessionRequest, Rejection,
         Request, ResourceUsage, Response, SessionPurpose, TxnRequest,
@@ -155,7 +155,7 @@ fn client_library_retries_automatically_when_over_quota() {
         let rules = ["write keys:", "append log", "limit requests:40/s", "limit connections:1"];
         let rules = rules.map(|rule| rule.parse().unwrap());
         admin.allow(CLIENT, &rules).await.unwrap();
-        let config = Config { impersonates: Some(CLIENT.into()), ..cluster.client_config() };
+        let config = cluster.client_config().impersonating(CLIENT.into());
         let client = Client::connect(&config).await.unwrap();
         let start = Instant::now();
         let puts: JoinSet<_> = (0..100)
@@ -169,8 +169,7 @@ fn client_library_retries_automatically_when_over_quota() {
         assert!(start.elapsed() >= Duration::from_millis(59 * 25), "{:?}", start.elapsed());
 
         // The second connection has to wait until the first one is gone.
-        let second =
-            Client::connect(&Config { request_timeout: Duration::from_millis(500), ..config.clone() }).await;
+        let second = Client::connect(&config.clone().with_request_timeout(Duration::from_millis(500))).await;
         let rejected = format!("{:?}", second.unwrap_err());
         assert!(rejected.contains("limit connections:1"), "{rejected}");
         let second = tokio::spawn(async move { Client::connect(&config).await });

@@ -53,7 +53,7 @@ async fn start() -> (Cluster, BrokerId, Vec<BrokerId>) {
 fn behind(cluster: &Cluster, address: SocketAddr) -> Config {
     let brokers =
         cluster.brokers().into_iter().map(|id| Member { id, address: address.to_string() }).collect();
-    Config { brokers, request_timeout: Duration::from_secs(120), ..cluster.client_config() }
+    cluster.client_config().with_brokers(brokers).with_request_timeout(Duration::from_secs(120))
 }
 
 /// Asks broker 1 for a tunnel over TCP.
@@ -135,7 +135,7 @@ fn client_behind_a_udp_load_balancer_reaches_every_broker() {
 fn address_of_another_broker_leads_to_the_cluster_even_if_the_expected_broker_does_not_exist() {
     with_cluster(1, |cluster, _| async move {
         let brokers = vec![Member { id: BrokerId(7), address: address_of(&cluster, ONE).to_string() }];
-        let client = Client::connect(&Config { brokers, ..cluster.client_config() }).await.unwrap();
+        let client = Client::connect(&cluster.client_config().with_brokers(brokers)).await.unwrap();
         assert_eq!(append(&open(&client).await, "x").await, 0);
     });
 }
@@ -162,7 +162,7 @@ fn relayed_connection_is_replaced_once_the_direct_path_works() {
 #[test]
 fn client_that_is_limited_to_tcp_ignores_a_working_direct_path() {
     with_cluster(1, |cluster, _| async move {
-        let client = Client::connect(&Config { tcp_only: true, ..cluster.client_config() }).await.unwrap();
+        let client = Client::connect(&cluster.client_config().with_tcp_only(true)).await.unwrap();
         assert_eq!(append(&open(&client).await, "x").await, 0);
         assert_eq!(client.health().borrow().relays[&ONE].carrier, CarrierKind::Tcp);
     });
@@ -178,7 +178,7 @@ fn certificate_errors_are_named_over_tcp_too() {
             (behind(&clusters[0], tcp_proxy(vec![address]).await), clusters[1].client_config());
         let cause = async |ca: &Config, client: &Config| {
             let tls = TlsFiles { ca: ca.tls.ca.clone(), ..client.tls.clone() };
-            match Client::connect(&Config { tls, ..own.clone() }).await.unwrap_err() {
+            match Client::connect(&own.clone().with_tls(tls)).await.unwrap_err() {
                 ConnectError::Rejected(cause) => cause,
                 error => panic!("{error:?}"),
             }
@@ -211,8 +211,7 @@ fn misconfigured_tcp_proxies_are_named() {
                     let _closed = copy_bidirectional(&mut front, &mut back).await;
                 }
             });
-            let error =
-                Client::connect(&Config { unreachable_timeout: Duration::ZERO, ..config }).await.unwrap_err();
+            let error = Client::connect(&config.with_unreachable_timeout(Duration::ZERO)).await.unwrap_err();
             let cause = error.source().unwrap().to_string();
             assert!(cause.contains(expected), "{cause}");
         }

@@ -6,8 +6,8 @@ use sequor_broker::core::{CoreStartupState, applied_state::restore::truncate_ent
 use sequor_client::{
     Op,
     protocol::{
-        BrokerId, Epoch, FenceScope, Instance, Offset, OpenSessionRequest, ProducerId, Request,
-        ResolveResponse, Response, Sequence, SessionPurpose, TxnBranch, TxnRequest,
+        BrokerId, Epoch, FenceScope, Instance, Offset, OpenSessionRequest, ProducerId, Request, Response,
+        Sequence, SequenceOutcome, SessionPurpose, TxnBranch, TxnRequest,
     },
 };
 use sequor_state::{
@@ -64,7 +64,7 @@ fn restore_keeps_the_data_and_ends_all_sessions() {
     let ops = vec![
         Op::put("stays", "here"),
         Op::put("held", "by the session").with_lease(session.id),
-        Op::Fence { scope: FenceScope::Prefix("g/".into()), lease: session.id },
+        Op::Fence { scope: FenceScope::Prefix("g/".into()), lease: session.id.into() },
     ];
     let done = cluster.call(transact(session.id, ops));
     assert!(matches!(done, Response::Txn(_)), "{done:?}");
@@ -79,7 +79,7 @@ fn restore_keeps_the_data_and_ends_all_sessions() {
     assert_eq!(new.hash(), renewed.state().hash());
     assert_eq!(new.members().iter().map(|entry| entry.member.id.0).collect::<Vec<_>>(), [1, 2]);
     assert_eq!((new.first(), new.end()), (Offset(0), Offset(1)));
-    assert!(matches!(new.resolve(producer, Sequence(0)), Ok(ResolveResponse::Committed { .. })));
+    assert!(matches!(new.resolve(producer, Sequence(0)), Ok(SequenceOutcome::Committed { .. })));
     assert!(new.sessions().is_empty());
     assert_eq!(new.kv().len(), 1, "the key of the session is deleted");
     assert!(new.kv().revision() > old.kv().revision().plus(1 << 40), "no fencing token is issued twice");

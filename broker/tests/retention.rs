@@ -10,7 +10,7 @@ use sequor_client::{
     protocol::{
         BrokerId, Epoch, GetEndRequest, KeyRange, LogBounds, Offset, Op, ProducerId, RangeQuery,
         RangeRequest, Rejection, Request, Response, RetainRequest, Revision, Sequence, SubscribeRequest,
-        TrimRequest, TrimResponse, WatchRequest,
+        TrimRequest, TrimResponse, WatchQuery,
     },
 };
 use sequor_state::entry_effects::FEATURE_LEVEL;
@@ -224,7 +224,7 @@ fn watcher_whose_changes_are_compacted_gets_a_snapshot() {
     let mut cluster = ManualCluster::with_leader();
     let writer = cluster.open("writer");
     put(&mut cluster, writer, 0, "key");
-    let watch = WatchRequest::new(KeyRange::all()).since(Revision(2));
+    let watch = WatchQuery::new(KeyRange::all()).since(Revision(2));
     let request_id = cluster.send(Request::Watch(watch));
     cluster.run_until_idle();
     assert!(matches!(cluster.poll_response(), Some((id, Response::Watch(_))) if id == request_id));

@@ -6,8 +6,8 @@ use sequor_client::{
     core::Transaction,
     protocol::{
         Acks, AppendRequest, BrokerId, Epoch, GetEndRequest, LastSeenLogPosition, ListProducersRequest,
-        ListProducersResponse, Offset, Op, ProtocolFeature, Rejection, Request, RequestId, RequestMetadata,
-        Response, Revision, Sequence,
+        Offset, Op, ProducerPage, ProtocolFeature, Rejection, Request, RequestId, RequestMetadata, Response,
+        Revision, Sequence,
         batch::{Batch, BatchBuilder},
     },
 };
@@ -169,7 +169,7 @@ fn read_sees_everything_committed_before_it_arrived() {
     assert_eq!((found.next, found.epoch), (Sequence(1), Epoch(1)));
     assert_eq!(
         cluster.call(lookup("b")),
-        Response::ListProducers(ListProducersResponse { producers: Vec::new(), next: None })
+        Response::ListProducers(ProducerPage { producers: Vec::new(), next: None })
     );
 }
 

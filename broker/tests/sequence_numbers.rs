@@ -2,7 +2,7 @@
 
 use sequor_client::protocol::{
     Acks, AppendRequest, AppendResponse, Epoch, Offset, OffsetSpan, ProducerId, Rejection, Request,
-    ResolveRequest, ResolveResponse, Response, RetireRequest, Sequence, batch::BatchBuilder,
+    ResolveRequest, Response, RetireRequest, Sequence, SequenceOutcome, batch::BatchBuilder,
 };
 
 use crate::manual_cluster::*;
@@ -151,10 +151,10 @@ fn aborted_sequence_numbers_are_aborted_on_every_broker() {
             abort: resolve,
         })
     };
-    assert_eq!(cluster.call(resolve(8, false)), Response::Resolve(ResolveResponse::Unwritten));
-    assert_eq!(cluster.call(resolve(8, true)), Response::Resolve(ResolveResponse::Aborted));
-    assert_eq!(cluster.call(resolve(7, false)), Response::Resolve(ResolveResponse::Aborted));
-    let written = ResolveResponse::Committed { offset: Some(Offset(9)), epoch: Some(Epoch(1)) };
+    assert_eq!(cluster.call(resolve(8, false)), Response::Resolve(SequenceOutcome::Unwritten));
+    assert_eq!(cluster.call(resolve(8, true)), Response::Resolve(SequenceOutcome::Aborted));
+    assert_eq!(cluster.call(resolve(7, false)), Response::Resolve(SequenceOutcome::Aborted));
+    let written = SequenceOutcome::Committed { offset: Some(Offset(9)), epoch: Some(Epoch(1)) };
     assert_eq!(cluster.call(resolve(6, true)), Response::Resolve(written));
     let aborted = Rejection::Aborted { first: Sequence(7), end: Sequence(9) };
     assert_eq!(cluster.call(send(ours, 7, &["h"])), Response::Rejected(aborted));

@@ -7,7 +7,7 @@ use sequor_client::{
     AppendError, Client, KvError, Op, Transaction,
     core::NotAppliedError,
     protocol::{
-        BrokerId, FenceScope, LimitedResourceKind, ListLeasesRequest, ProducerId, Rejection, ResourceUsage,
+        BrokerId, FenceScope, LeaseId, LimitedResourceKind, ListLeasesRequest, Rejection, ResourceUsage,
         limits::FENCES_MAX,
     },
 };
@@ -20,7 +20,7 @@ fn scope(number: usize) -> FenceScope {
 
 async fn set_fences(
     client: &Client,
-    lease: ProducerId,
+    lease: LeaseId,
     numbers: impl Iterator<Item = usize>,
 ) -> Result<(), KvError> {
     let fence_ops = numbers.map(|number| Op::Fence { scope: scope(number), lease });
@@ -76,7 +76,12 @@ fn keys_of_a_lease_are_paginated() {
         client.kv().transact(puts.fold(Transaction::new(), Transaction::then)).await.unwrap();
         let (mut found, mut from) = (Vec::new(), Some(Bytes::new()));
         while let Some(next) = from {
-            let page = client.call(ListLeasesRequest::one(lease, next)).await.unwrap().only(lease).unwrap();
+            let page = client
+                .call(ListLeasesRequest::one(lease.into(), next))
+                .await
+                .unwrap()
+                .only(lease.into())
+                .unwrap();
             assert!(!page.keys.is_empty());
             found.extend(page.keys);
             from = page.next;

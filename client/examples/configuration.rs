@@ -7,13 +7,13 @@
 
 use std::{collections::BTreeMap, error::Error};
 
-use sequor_client::{Client, Config, KeyRange, WatchEvent, WatchRequest};
+use sequor_client::{Client, Config, KeyRange, WatchEvent, WatchQuery};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let prefix = std::env::args().nth(1).ok_or("usage: configuration PREFIX")?;
     let client = Client::connect(&Config::find()?).await?;
-    let mut watcher = client.kv().watch(WatchRequest::new(KeyRange::prefix(prefix)).with_snapshot()).await?;
+    let mut watcher = client.kv().watch(WatchQuery::new(KeyRange::prefix(prefix)).with_snapshot()).await?;
     let mut settings = BTreeMap::new();
     loop {
         match watcher.recv().await? {

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use sequor_client::{Client, Config, Op, protocol::FenceScope};
+use sequor_client::{Client, Config, FenceScope, Op};
 use tokio::time::sleep;
 
 /// The key that holds the number and time of the last step.

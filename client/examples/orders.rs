@@ -9,26 +9,26 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Client::connect(&Config::find()?).await?;
 
     // One process is elected. `next` counts the records of all earlier leaders.
-    let orders = client.elected_producer("orders");
-    orders
-        .run(async |producer, next| {
-            for first in (next..ORDERS).step_by(10) {
-                let batch = (first..ORDERS.min(first + 10)).map(|n| Record::new(format!("order {n}")));
-                producer.append_batch(batch).await?;
-            }
-            Ok(())
-        })
-        .await?;
+    let shop = client.elected_producer("shop");
+    shop.run(async |producer, next| {
+        for first in (next..ORDERS).step_by(10) {
+            let batch = (first..ORDERS.min(first + 10))
+                .map(|n| Record::new(format!("order {n}")).with_topic("orders"));
+            producer.append_batch(batch).await?;
+        }
+        Ok(())
+    })
+    .await?;
 
     // Each commit stores the invoice and the consumer offset in one transaction.
     // The consumer waits for more orders until the process is stopped.
-    let billing = client.consumer("billing").producer("orders");
+    let billing = client.consumer("billing").topic("orders");
     billing
         .run(async |mut orders| {
             while let Some(order) = orders.next().await {
                 let order = order?;
                 let invoice = format!("invoice for {}", order.text().unwrap_or_default());
-                orders.commit_with(&order, [Record::new(invoice)]).await?;
+                orders.commit_with(&order, [Record::new(invoice).with_topic("invoices")]).await?;
             }
             Ok(())
         })

@@ -1,22 +1,20 @@
-//! Prints the log and then follows new records, even across leader changes. The optional argument is the offset to
-//! start at.
+//! Prints a topic and then follows its new records, even across leader changes.
 //!
 //! ```text
-//! cargo run -p sequor-client --example tail
+//! cargo run -p sequor-client --example tail -- invoices
 //! ```
 
 use std::error::Error;
 
-use sequor_client::{Client, Config, Offset};
+use sequor_client::{Client, Config};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
+    let topic = std::env::args().nth(1).ok_or("usage: tail TOPIC")?;
     let client = Client::connect(&Config::find()?).await?;
-    let from = match std::env::args().nth(1) {
-        Some(offset) => Offset(offset.parse()?),
-        None => client.end().await?.first,
-    };
-    let mut tail = client.tail(from).await?;
+    let first = client.bounds(Some(&topic)).await?.first;
+
+    let mut tail = client.tail_topic(topic, first).await?;
     while let Some(record) = tail.next().await {
         let record = record?;
         println!("{}\t{}\t{}", record.offset, record.producer, record.text().unwrap_or("(not text)"));

@@ -22,7 +22,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     for size in [1, 10, 100, 1000] {
         let started = Instant::now();
         for _ in 0..BATCHES_PER_SIZE {
-            let batch = (written..written + size).map(|number| Record::new(format!("record {number}")));
+            let batch = (written..written + size)
+                .map(|number| Record::new(format!("record {number}")).with_topic("throughput"));
             written += producer.append_batch(batch).await?.records;
         }
         let batches_per_s = f64::from(BATCHES_PER_SIZE) / started.elapsed().as_secs_f64();

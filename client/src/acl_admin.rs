@@ -19,6 +19,7 @@ use crate::{
 
 /// An error from changing the ACL of a client. Only after [`AclError::Kv`] may the ACL have changed.
 #[derive(Clone, Debug, Error)]
+#[non_exhaustive]
 pub enum AclError {
     /// The client is the administrator, to which no rule applies.
     #[error(

@@ -32,9 +32,8 @@ use crate::{
     },
     protocol::{
         self, BrokerId, Epoch, FenceScope, GetEndRequest, GetStatusRequest, GetStatusResponse,
-        ListProducersRequest, ListProducersResponse, LogBounds, Member, Offset, ProducerId, ReadConsistency,
-        Request, ResolveRequest, ResolveResponse, Response, RetireRequest, RetireResponse, Rpc, Sequence,
-        Token,
+        ListProducersRequest, LogBounds, Member, Offset, ProducerId, ProducerPage, ReadConsistency, Request,
+        ResolveRequest, Response, RetireRequest, RetireResponse, Rpc, Sequence, SequenceOutcome, Token,
     },
 };
 
@@ -52,10 +51,13 @@ const COMMANDS_MAX: usize = 1024;
 /// |---|---|
 /// | append records | [`producer`](Self::producer), [`elected_producer`](Self::elected_producer) |
 /// | append a list of records only once | [`append_once`](Self::append_once) |
-/// | read records | [`tail`](Self::tail), or [`consumer`](Self::consumer) for a consumer group with committed offsets |
+/// | read records | [`tail_topic`](Self::tail_topic), or [`consumer`](Self::consumer) for committed offsets |
 /// | use keys and compare-and-set | [`kv`](Self::kv) |
 /// | allocate ids or key ranges | [`ids`](Self::ids) |
-/// | coordinate processes | [`lock`](Self::lock), [`lease`](Self::lease), [`once`](Self::once) |
+/// | coordinate processes | [`lock`](Self::lock), [`lease`](Self::lease) |
+/// | manage records | [`topics`](Self::topics), [`producers`](Self::producers), [`groups`](Self::groups) |
+/// | manage coordination | [`locks`](Self::locks), [`leases`](Self::leases), [`fences`](Self::fences) |
+/// | manage the cluster | [`acls`](Self::acls), [`cluster`](Self::cluster) |
 /// | exit | [`close`](Self::close) |
 ///
 /// The [crate documentation](crate) has a complete program.
@@ -176,6 +178,7 @@ impl Client {
     /// Returns [`CallError::Rejected`] if a broker rejects the request permanently, [`CallError::TimedOut`] if it times
     /// out without effect, and [`CallError::Closed`] if the client is closed. Only a write can return
     /// [`CallError::Unknown`], which means that it may have been applied.
+    #[doc(hidden)]
     pub async fn call<O: Rpc>(&self, request: O) -> Result<O::Response, CallError> {
         self.call_with_timeout(request, TargetBroker::Leader, self.shared.config.request_timeout).await
     }
@@ -188,6 +191,7 @@ impl Client {
     /// Fails like [`Client::call`]. In addition, the request is rejected with
     /// [`TooLarge`](protocol::Rejection::TooLarge) if there are more than [`TOKENS_MAX`](protocol::limits::TOKENS_MAX)
     /// tokens in total.
+    #[doc(hidden)]
     pub async fn call_with_tokens<O: Rpc>(
         &self,
         request: O,
@@ -205,6 +209,7 @@ impl Client {
     /// # Errors
     ///
     /// Fails if a broker rejects the request, the request times out, or the client is closed: see [`Client::call`].
+    #[doc(hidden)]
     pub async fn read<O: Rpc>(&self, request: O, reads: ReadConsistency) -> Result<O::Response, CallError> {
         let target = match reads {
             ReadConsistency::Leader => TargetBroker::Leader,
@@ -245,7 +250,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`CallError::TimedOut`] if no leader responds within the request timeout. See [`Client::call`] for the
+    /// Returns [`CallError::TimedOut`] if no leader responds within the request timeout. See [`CallError`] for the
     /// other errors.
     pub async fn end(&self) -> Result<LogBounds, CallError> {
         self.call(GetEndRequest::now()).await
@@ -266,7 +271,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`CallError::TimedOut`] if no leader responds within the request timeout. See [`Client::call`] for the
+    /// Returns [`CallError::TimedOut`] if no leader responds within the request timeout. See [`CallError`] for the
     /// other errors.
     pub async fn offset_at(&self, time_ms: i64) -> Result<Offset, CallError> {
         self.offset_at_in(None, time_ms).await
@@ -277,7 +282,7 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`CallError::Rejected`] if the name is invalid or the ACL does not allow the lookup. See
-    /// [`Client::call`] for the other errors.
+    /// [`CallError`] for the other errors.
     pub async fn lookup(&self, name: impl Into<String>) -> Result<Option<protocol::ProducerInfo>, CallError> {
         let name = name.into();
         Ok(self.call(ListProducersRequest { from: name.clone(), limit: 1 }).await?.named(&name))
@@ -288,13 +293,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`CallError::Rejected`] if `from` is invalid or the ACL does not allow the listing. See [`Client::call`]
+    /// Returns [`CallError::Rejected`] if `from` is invalid or the ACL does not allow the listing. See [`CallError`]
     /// for the other errors.
-    pub async fn producers(
-        &self,
-        from: impl Into<String>,
-        limit: u32,
-    ) -> Result<ListProducersResponse, CallError> {
+    pub async fn producers(&self, from: impl Into<String>, limit: u32) -> Result<ProducerPage, CallError> {
         self.call(ListProducersRequest { from: from.into(), limit }).await
     }
 
@@ -305,14 +306,14 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`CallError::Rejected`] if the producer does not exist, or if an abort has a stale epoch. Only an abort
-    /// can return [`CallError::Unknown`]. See [`Client::call`] for the other errors.
+    /// can return [`CallError::Unknown`]. See [`CallError`] for the other errors.
     pub async fn resolve(
         &self,
         producer: ProducerId,
         epoch: Epoch,
         sequence: Sequence,
         abort: bool,
-    ) -> Result<ResolveResponse, CallError> {
+    ) -> Result<SequenceOutcome, CallError> {
         self.call(ResolveRequest { producer, epoch, sequence, abort }).await
     }
 
@@ -321,7 +322,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`CallError::Rejected`] if the producer does not exist or `epoch` is stale. See [`Client::call`] for the
+    /// Returns [`CallError::Rejected`] if the producer does not exist or `epoch` is stale. See [`CallError`] for the
     /// other errors.
     pub async fn retire(&self, producer: ProducerId, epoch: Epoch) -> Result<RetireResponse, CallError> {
         self.call(RetireRequest { producer, epoch, delete: false }).await
@@ -334,7 +335,7 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`CallError::Rejected`] with [`ProducerInUse`](protocol::Rejection::ProducerInUse) while a consumer
-    /// group needs the name. See [`Client::call`] for the other errors.
+    /// group needs the name. See [`CallError`] for the other errors.
     pub async fn delete_producer(&self, name: &str) -> Result<bool, CallError> {
         let Some(known) = self.lookup(name).await? else { return Ok(false) };
         self.call(RetireRequest { producer: known.id, epoch: known.epoch, delete: true }).await?;
@@ -348,6 +349,7 @@ impl Client {
     ///
     /// Returns [`CallError::TimedOut`] if the broker does not respond within `timeout`, and [`CallError::NoSuchBroker`]
     /// if the client does not know the broker.
+    #[doc(hidden)]
     pub async fn status(&self, broker: BrokerId, timeout: Duration) -> Result<GetStatusResponse, CallError> {
         self.call_with_timeout(GetStatusRequest, TargetBroker::Broker(broker), timeout)
             .await
@@ -423,7 +425,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`CallError::TimedOut`] if no broker responds within the request timeout. See [`Client::call`] for the
+    /// Returns [`CallError::TimedOut`] if no broker responds within the request timeout. See [`CallError`] for the
     /// other errors.
     pub async fn time_ms(&self) -> Result<i64, CallError> {
         let now_ms = self.call(GetStatusRequest).await?.health.clock.now_ms;

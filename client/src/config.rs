@@ -22,6 +22,7 @@ use crate::{
 
 /// The configuration of a [`Client`](crate::Client). The client clamps each size and count to its valid range.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Config {
     /// Id of the cluster.
     pub cluster: ClusterId,
@@ -117,6 +118,54 @@ impl Config {
             #[cfg(feature = "test-transport")]
             test_transport: None,
         }
+    }
+
+    /// Sets [`brokers`](Self::brokers).
+    #[must_use]
+    pub fn with_brokers(self, brokers: Vec<Member>) -> Self {
+        Self { brokers, ..self }
+    }
+
+    /// Sets [`tls`](Self::tls).
+    #[must_use]
+    pub fn with_tls(self, tls: TlsFiles) -> Self {
+        Self { tls, ..self }
+    }
+
+    /// Sets [`request_timeout`](Self::request_timeout).
+    #[must_use]
+    pub fn with_request_timeout(self, request_timeout: Duration) -> Self {
+        Self { request_timeout, ..self }
+    }
+
+    /// Sets [`unreachable_timeout`](Self::unreachable_timeout).
+    #[must_use]
+    pub fn with_unreachable_timeout(self, unreachable_timeout: Duration) -> Self {
+        Self { unreachable_timeout, ..self }
+    }
+
+    /// Sets [`in_flight_bytes`](Self::in_flight_bytes).
+    #[must_use]
+    pub fn with_in_flight_bytes(self, in_flight_bytes: usize) -> Self {
+        Self { in_flight_bytes, ..self }
+    }
+
+    /// Sets [`subscriptions`](Self::subscriptions).
+    #[must_use]
+    pub fn with_subscriptions(self, subscriptions: usize) -> Self {
+        Self { subscriptions, ..self }
+    }
+
+    /// Sets [`tcp_only`](Self::tcp_only).
+    #[must_use]
+    pub fn with_tcp_only(self, tcp_only: bool) -> Self {
+        Self { tcp_only, ..self }
+    }
+
+    /// Makes the client act [on behalf of](Self::impersonates) another principal.
+    #[must_use]
+    pub fn impersonating(self, principal: String) -> Self {
+        Self { impersonates: Some(principal), ..self }
     }
 
     /// Returns the address of the bootstrap brokers if they all have the same one, which may be a load balancer or a

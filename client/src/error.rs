@@ -14,6 +14,7 @@ use crate::{
 
 /// The reason why the client could not connect.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum ConnectError {
     /// The certificates or the key cannot be loaded.
     #[error("cannot set up TLS")]
@@ -53,6 +54,7 @@ pub enum ConnectError {
 
 /// The reason why a producer could not be opened.
 #[derive(Clone, Debug, Error)]
+#[non_exhaustive]
 pub enum OpenProducerError {
     /// The producer was not opened, and wrote nothing.
     #[error(transparent)]
@@ -72,6 +74,7 @@ pub enum OpenProducerError {
 
 /// The reason why a batch was not written, or why its outcome is unknown.
 #[derive(Clone, Debug, Error)]
+#[non_exhaustive]
 pub enum AppendError {
     /// The record does not fit in any batch. Nothing was sent.
     #[error("the record cannot be sent, because it does not fit in any batch")]
@@ -155,6 +158,7 @@ pub enum AppendError {
 
 /// The reason why a call failed.
 #[derive(Clone, Debug, Error)]
+#[non_exhaustive]
 pub enum CallError {
     /// A broker rejected the request.
     #[error("the request was rejected")]
@@ -221,6 +225,7 @@ pub(crate) fn is_outage(last: Option<&Rejection>) -> bool {
 #[error(
     "this client has reached its limit of {limit} open watches and tails: close some, or use a second client"
 )]
+#[non_exhaustive]
 pub struct TooManySubscriptions {
     /// Maximum number of open watches and tails.
     pub limit: usize,
@@ -228,6 +233,7 @@ pub struct TooManySubscriptions {
 
 /// The reason why a tail ended.
 #[derive(Clone, Debug, Error)]
+#[non_exhaustive]
 pub enum TailError {
     /// A broker rejected the subscription permanently, or no broker can deliver the next records.
     #[error("the subscription failed")]

@@ -15,11 +15,12 @@
 //! | append records with an idempotent producer | [`Producer`] |
 //! | let one of several processes write, and another continue after it | [`Client::elected_producer`] |
 //! | append a list of records once, however often the program runs | [`Client::append_once`] |
-//! | read the log from an offset; a producer's name selects records, as a topic would | [`Tail`] |
+//! | read a topic or the whole log from an offset | [`Tail`] |
 //! | process each record once, with committed offsets | [`Consumer`] |
 //! | allocate ids or key ranges | [`IdGenerator`] |
 //! | read, compare-and-set and watch keys | [`Kv`] |
 //! | hold a lock with a fencing token | [`Lock`] |
+//! | administer the cluster | [`Topics`], [`Groups`], [`Producers`], [`Locks`], [`Acls`], [`ClusterAdmin`] |
 //!
 //! # Guarantees
 //!
@@ -43,7 +44,7 @@
 //! |---|---|
 //! | the crate root | the async API on tokio and quinn: [`Client`], [`Producer`], [`Tail`], [`Kv`], [`Lock`] |
 //! | [`backup`] | backups of a running cluster |
-//! | [`protocol`] | the wire protocol between clients and brokers |
+//! | [`stored`] | reserved keys, versioned values and health reports, for extensions |
 //!
 //! The async API and [`backup`] need the feature `driver`.
 
@@ -94,16 +95,25 @@ mod warning;
 #[cfg(feature = "driver")]
 mod write_outcome;
 
-pub use core::Transaction;
+#[doc(inline)]
+pub use core::{NotAppliedError, OpenProducerFailure, SubscriptionFailure, Transaction};
 
+// The wire protocol is for sequor's own programs. It is not part of the stable API.
+#[doc(hidden)]
 pub use sequor_protocol as protocol;
 #[cfg(feature = "driver")]
 pub use sequor_transport::address::Address;
 
+#[doc(inline)]
 pub use self::protocol::{
-    Compare, CompareOp, ConsumerGroupState, GroupLag, KeyRange, KeyValue, Offset, Op, RangeQuery,
-    RecordFilter, TopicErasure, TopicInfo, TopicRetention, WatchRequest,
-    batch::{Header, Record, RecordRef},
+    Acks, AclRule, AuditEntry, BatchMetadata, BrokerId, ClusterId, Compare, CompareOp, CompressionCodec,
+    ConsumerGroupState, Epoch, FailedCompare, FenceScope, FenceStatus, GroupLag, HashPartition,
+    InvalidRequestPart, KeyChange, KeyPage, KeyRange, KeyValue, LeaseId, LimitedResourceKind, LogBounds,
+    Member, MembershipError, NamePattern, Offset, Op, OpResult, ParseAclRuleError, ProcessedRecordCounts,
+    ProducerId, ProducerInfo, ProducerPage, ProtocolFeature, QuotaKind, RangeQuery, RangeResult,
+    ReadConsistency, RecordFilter, Rejection, Revision, Sequence, SequenceOutcome, Timeline, Token,
+    TopicAccess, TopicErasure, TopicError, TopicId, TopicInfo, TopicRetention, TransactionResult, WatchQuery,
+    batch::{BatchPushError, Header, Record, RecordRef},
 };
 #[cfg(feature = "driver")]
 pub use self::{
@@ -129,10 +139,10 @@ pub use self::{
         watch::{WatchEvent, Watcher},
     },
     locks::{
-        holder_observer::LockObserver,
+        holder_watcher::HolderWatcher,
         lease::{Lease, LeaseValidity},
         lock::{Lock, LockBuilder, LockError, LockQueueEntry},
-        lock_watcher::{LockChange, LockChangeKind, LockWatcher},
+        lock_watcher::{LockChange, LockChangeKind, LockChangeWatcher},
         shared_lease::SharedLeaseLock,
         stale_holder_reports::StaleLockHolder,
         token_validator::{ExclusiveAccessGuard, TokenValidator, TokenValidatorError},

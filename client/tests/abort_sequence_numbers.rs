@@ -8,9 +8,9 @@ use sequor_client::{
         MonotonicInstant, NotAppliedError, ProducerOptions, SequenceMode, WRITES_IN_FLIGHT_MAX,
     },
     protocol::{
-        AppendResponse, BrokerId, Epoch, ListProducersResponse, Member, Offset, OffsetSpan, ProducerId,
-        ProducerInfo, ProtocolFeature, Rejection, Request, RequestId, ResolveRequest, ResolveResponse,
-        Response, Sequence, Token,
+        AppendResponse, BrokerId, Epoch, Member, Offset, OffsetSpan, ProducerId, ProducerInfo, ProducerPage,
+        ProtocolFeature, Rejection, Request, RequestId, ResolveRequest, Response, Sequence, SequenceOutcome,
+        Token,
         batch::{Batch, BatchBuilder},
     },
 };
@@ -44,7 +44,7 @@ impl Harness {
         assert!(matches!(request, Request::ListProducers(_)));
         harness.respond(
             id,
-            Response::ListProducers(ListProducersResponse { producers: vec![state([0; 16])], next: None }),
+            Response::ListProducers(ProducerPage { producers: vec![state([0; 16])], next: None }),
         );
         let (id, Request::OpenProducer(open)) = harness.request() else {
             panic!("expected an open request after the lookup")
@@ -179,7 +179,7 @@ fn rejected_batch_is_aborted_before_it_fails_and_the_next_batch_proceeds() {
     assert_eq!(harness.event(), None, "a rejection applies only to one attempt");
     let (abort, through) = harness.expect_abort();
     assert_eq!(through, Sequence(11));
-    harness.respond(abort, Response::Resolve(ResolveResponse::Aborted));
+    harness.respond(abort, Response::Resolve(SequenceOutcome::Aborted));
     let Some((10, 2, BatchOutcome::Failed(error))) = harness.next_outcome() else {
         panic!("an aborted batch has definitely failed");
     };
@@ -259,7 +259,7 @@ fn batch_found_committed_by_an_abort_is_resent_and_deduplicated() {
     let (abort, _) = harness.expect_abort();
     harness.respond(
         abort,
-        Response::Resolve(ResolveResponse::Committed { offset: Some(Offset(51)), epoch: None }),
+        Response::Resolve(SequenceOutcome::Committed { offset: Some(Offset(51)), epoch: None }),
     );
     assert_eq!(harness.event(), Some(ClientCoreEvent::Connected { broker: BROKER }));
     assert_eq!(harness.event(), None, "another writer may have used these sequence numbers");
@@ -289,7 +289,7 @@ fn abort_is_sent_early_enough_to_complete_before_the_deadline() {
     let (abort, through) = harness.expect_abort();
     assert!(harness.now < started.after(TIMEOUT));
     assert_eq!(through, Sequence(10));
-    harness.respond(abort, Response::Resolve(ResolveResponse::Aborted));
+    harness.respond(abort, Response::Resolve(SequenceOutcome::Aborted));
     let failed = harness.next_outcome();
     assert!(
         matches!(failed, Some((_, _, BatchOutcome::Failed(NotAppliedError::TimedOut { .. })))),
@@ -316,7 +316,7 @@ fn abort_without_a_response_is_repeated_before_the_next_batch() {
     assert_eq!(harness.append(&["d"], TIMEOUT), Ok(Sequence(13)));
     let (abort, through) = harness.expect_abort();
     assert_eq!(through, Sequence(12));
-    harness.respond(abort, Response::Resolve(ResolveResponse::Aborted));
+    harness.respond(abort, Response::Resolve(SequenceOutcome::Aborted));
     let (id, _) = harness.batch();
     harness.respond(id, written(70, 1, false));
     assert!(matches!(harness.next_outcome(), Some((13, 1, BatchOutcome::Written(_)))));

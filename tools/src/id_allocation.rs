@@ -159,7 +159,7 @@ fn print_allocation(
 }
 
 fn print_audit(status: IdGeneratorStatus, format: IdsFormat, output: &mut BufferedStdout) {
-    let IdGeneratorStatus { start, next, reserved, free, verified, verified_from } = status;
+    let IdGeneratorStatus { start, next, reserved, free, verified, verified_from, .. } = status;
     if format == IdsFormat::Json {
         let [reserved, free] = [reserved, free].map(|ranges| ranges.iter().map(RangeJson::new).collect());
         return output.push_json(&AuditJson { start, next, reserved, free, verified, verified_from });

@@ -30,7 +30,7 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    Client, Compare, CompareOp, KeyRange, Kv, KvError, Op, RangeQuery, Transaction, WatchEvent, WatchRequest,
+    Client, Compare, CompareOp, KeyRange, Kv, KvError, Op, RangeQuery, Transaction, WatchEvent, WatchQuery,
     protocol::Revision,
 };
 use serde::Serialize;
@@ -371,7 +371,7 @@ async fn watch(target: &ClusterUnderTest, args: &KvArgs, watchers: u64) -> Resul
     for first in (0..watchers).step_by(WATCHERS_PER_CLIENT as usize) {
         let client = Client::connect(&target.config).await?;
         for _ in first..(first + WATCHERS_PER_CLIENT).min(watchers) {
-            let mut watcher = client.kv().watch(WatchRequest::new(KeyRange::prefix("watched/"))).await?;
+            let mut watcher = client.kv().watch(WatchQuery::new(KeyRange::prefix("watched/"))).await?;
             let event_sender = event_sender.clone();
             listening.spawn(async move {
                 while let Ok(event) = watcher.recv().await {

@@ -139,7 +139,6 @@ impl AppendLoad {
 #[cfg(test)]
 mod tests {
     use sequor_broker::testing::Cluster;
-    use sequor_client::Config;
 
     use super::*;
 
@@ -147,10 +146,9 @@ mod tests {
     async fn backpressured_load(pressure: LoadMode) -> (Cluster, AppendLoad) {
         let point = SweepPoint { batch: 1, size: 100_000, load_mode: pressure };
         let cluster = Cluster::start(1).await.unwrap();
-        let config = Config {
-            in_flight_bytes: load_generator::batch(1, point.size).unwrap().bytes(),
-            ..cluster.client_config()
-        };
+        let config = cluster
+            .client_config()
+            .with_in_flight_bytes(load_generator::batch(1, point.size).unwrap().bytes());
         let client = Client::connect(&config).await.unwrap();
         let load = AppendLoad::prepare(&client, &point).await.unwrap();
         (cluster, load)

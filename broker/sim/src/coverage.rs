@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use sequor_client::core::{BatchOutcome, ClientCoreEvent, NotAppliedError, SubscriptionFailure};
-use sequor_protocol::{Rejection, ResolveResponse, Response, TopicError};
+use sequor_protocol::{Rejection, Response, SequenceOutcome, TopicError};
 use sequor_state::ops::EntryEffect;
 
 use super::faults::FaultProfile;
@@ -299,7 +299,7 @@ impl StateCoverageCounters {
                 self.record("watch restarted from a snapshot");
             }
             ClientCoreEvent::CallSucceeded {
-                response: Response::Resolve(ResolveResponse::Aborted), ..
+                response: Response::Resolve(SequenceOutcome::Aborted), ..
             } => {
                 self.record("resolved as aborted");
             }

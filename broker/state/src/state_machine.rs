@@ -15,7 +15,7 @@ use std::{borrow::Cow, ops::Range, sync::Arc};
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     AppendResponse, GroupLag, KeyRange, LimitedResourceKind, Offset, OffsetSpan, OpenSessionRequest,
-    ProducerId, Rejection, ResolveResponse, ResourceUsage, Response, Revision, Sequence, SessionPurpose,
+    ProducerId, Rejection, ResourceUsage, Response, Revision, Sequence, SequenceOutcome, SessionPurpose,
     Token, TopicError,
     batch::Batch,
     limits::FENCES_MAX,
@@ -377,7 +377,7 @@ impl StateMachine {
     /// # Errors
     /// Returns [`Rejection::UnknownProducer`] or [`Rejection::SessionExpired`] if the producer does not exist, and
     /// [`Rejection::Retired`] if it is retired.
-    pub fn resolve(&self, id: ProducerId, sequence: Sequence) -> Result<ResolveResponse, Rejection> {
+    pub fn resolve(&self, id: ProducerId, sequence: Sequence) -> Result<SequenceOutcome, Rejection> {
         self.producer(id)?.resolve(sequence)
     }
 

@@ -8,7 +8,7 @@ use sequor_broker::core::StateDecodeError;
 use sequor_client::protocol::{
     AppendResponse, BrokerId, Epoch, Instance, KeepAliveRequest, KeepAliveResponse, LimitedResourceKind,
     Offset, OffsetSpan, OpenProducerRequest, OpenSessionRequest, ProducerId, Rejection, ResolveRequest,
-    ResolveResponse, Response, RetireRequest, Sequence, SessionPurpose,
+    Response, RetireRequest, Sequence, SequenceOutcome, SessionPurpose,
     batch::{Batch, BatchBuilder},
 };
 use sequor_state::{
@@ -151,10 +151,10 @@ fn equal_content_from_a_later_epoch_is_not_treated_as_a_duplicate() {
         panic!("not recognised: {evaluation:?}");
     };
     let resolve = |sequence| machine.resolve(ProducerId(1), Sequence(sequence)).unwrap();
-    assert_eq!(resolve(2), ResolveResponse::Committed { offset: Some(Offset(2)), epoch: Some(Epoch(2)) });
+    assert_eq!(resolve(2), SequenceOutcome::Committed { offset: Some(Offset(2)), epoch: Some(Epoch(2)) });
     assert_eq!(
         resolve(0),
-        ResolveResponse::Committed { offset: None, epoch: None },
+        SequenceOutcome::Committed { offset: None, epoch: None },
         "the metadata is evicted"
     );
 }
@@ -234,9 +234,9 @@ fn aborted_sequence_numbers_are_never_written_and_the_next_one_follows_them() {
     assert_eq!(written_at(&run(&mut machine, &append(1, 1, 5, &["z"]))), Offset(2));
     assert_eq!(
         run(&mut machine, &abort(1, 1, 4)),
-        EvaluationResult::AlreadyApplied(Response::Resolve(ResolveResponse::Aborted))
+        EvaluationResult::AlreadyApplied(Response::Resolve(SequenceOutcome::Aborted))
     );
-    let written = ResolveResponse::Committed { offset: Some(Offset(1)), epoch: Some(Epoch(1)) };
+    let written = SequenceOutcome::Committed { offset: Some(Offset(1)), epoch: Some(Epoch(1)) };
     assert_eq!(
         run(&mut machine, &abort(1, 1, 1)),
         EvaluationResult::AlreadyApplied(Response::Resolve(written))

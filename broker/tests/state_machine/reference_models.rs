@@ -147,10 +147,10 @@ fn outcome(evaluation: &EvaluationResult) -> Expected {
     match evaluation {
         EvaluationResult::Write(_) => Expected::Write,
         EvaluationResult::AlreadyApplied(Response::Append(appended)) => Expected::Duplicate(appended.first.0),
-        EvaluationResult::AlreadyApplied(Response::Resolve(ResolveResponse::Aborted)) => {
+        EvaluationResult::AlreadyApplied(Response::Resolve(SequenceOutcome::Aborted)) => {
             Expected::Resolved(None)
         }
-        EvaluationResult::AlreadyApplied(Response::Resolve(ResolveResponse::Committed {
+        EvaluationResult::AlreadyApplied(Response::Resolve(SequenceOutcome::Committed {
             offset, ..
         })) => Expected::Resolved(Some(offset.expect("nothing is evicted here").0)),
         EvaluationResult::Rebatched(_) => Expected::Rebatched,

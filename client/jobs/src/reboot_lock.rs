@@ -16,7 +16,7 @@ use bytes::Bytes;
 use sequor_client::{
     CallError, Client, KeyValue, KvError, Lock, LockError, TailError, Transaction, WatchEvent, WriteOutcome,
     protocol::{
-        Compare, CompareOp, KeyRange, Op, OpResult, RangeQuery, WatchRequest, limits::LOCK_SLOTS_MAX,
+        Compare, CompareOp, KeyRange, Op, OpResult, RangeQuery, WatchQuery, limits::LOCK_SLOTS_MAX,
     },
     stored::{KeyKind, Namespace, StoredValue, is_valid_name},
 };
@@ -212,7 +212,7 @@ impl RebootLock {
                 return Err(RebootLockError::Full { down });
             }
             let mut watcher =
-                lock.kv().watch(WatchRequest::new(self.keys()).since(read.revision.plus(1))).await?;
+                lock.kv().watch(WatchQuery::new(self.keys()).since(read.revision.plus(1))).await?;
             loop {
                 let event = tokio::select! {
                     event = watcher.recv() => event?,

@@ -22,8 +22,8 @@ use std::{
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use sequor_client::{
-    Client, Config, Consumer, ConsumerBuilder, ConsumerError, Lease, Record,
-    protocol::{FenceScope, Offset, ProducerId, TrimRequest},
+    Client, Consumer, ConsumerBuilder, ConsumerError, Lease, Record,
+    protocol::{FenceScope, Offset, LeaseId, TrimRequest},
 };
 use sequor_jobs::{
     MissedRunPolicy, RetryOn, Schedule, ScheduleClient, TaskAction, TaskError, TaskResult, WorkOutcome,
@@ -55,7 +55,7 @@ struct Harness(Arc<Mutex<CheckerState>>);
 struct CheckerState {
     random: ChaCha8Rng,
     /// For each resource, the lease that last used it, and until when that lease was guaranteed valid.
-    holders: BTreeMap<String, (ProducerId, Instant)>,
+    holders: BTreeMap<String, (LeaseId, Instant)>,
     /// Number of results for each group and each order that the group consumes.
     results: BTreeMap<(&'static str, Offset), u32>,
     /// The offset up to which the checker has read the log.
@@ -362,7 +362,7 @@ async fn inject_broker_faults(harness: Harness, cluster: SimulatedCluster) {
 }
 
 async fn run_scenario(harness: Harness, cluster: SimulatedCluster) {
-    let config = Config { request_timeout: 10 * RECOVERY_TIMEOUT / 3, ..cluster.client_config() };
+    let config = cluster.client_config().with_request_timeout(10 * RECOVERY_TIMEOUT / 3);
     let client = Client::connect(&config).await.unwrap();
     consumer_builder(&client, GROUPS[0]).join().await.unwrap().leave().await.unwrap();
     drop(consumer_builder(&client, GROUPS[1]).join_partitioned(PARTITIONS).await.unwrap());
@@ -377,8 +377,7 @@ async fn run_scenario(harness: Harness, cluster: SimulatedCluster) {
     for role in 0..10 {
         let (process, harness) = (cluster.process(), harness.clone());
         let deadline = [10, 60][harness.random_in(0..2) as usize] * SECOND;
-        let client =
-            Client::connect(&Config { request_timeout: deadline, ..process.client_config() }).await.unwrap();
+        let client = Client::connect(&process.client_config().with_request_timeout(deadline)).await.unwrap();
         faults.spawn(inject_process_faults(harness.clone(), process.clone()));
         match role {
             0..3 => finite_tasks.push(process.spawn(wait_for_lock(harness, client))),

@@ -246,7 +246,7 @@ fn new_task_costs_two_entries_and_leaves_no_lease() {
         let lease = client.held_locks("").await.unwrap()[0].1.lease;
         running.release().await.unwrap();
         sleep(11 * SECOND).await;
-        let renewal = client.call(KeepAliveRequest { sessions: vec![lease] }).await.unwrap();
+        let renewal = client.call(KeepAliveRequest { sessions: vec![lease.into()] }).await.unwrap();
         assert_eq!(renewal.ttls_ms, [0]);
     });
 }

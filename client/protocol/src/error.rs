@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
-    BrokerId, Epoch, FenceScope, LimitedResourceKind, Offset, ProducerId, Revision, SegmentResourceKind,
+    BrokerId, Epoch, FenceScope, LeaseId, LimitedResourceKind, Offset, Revision, SegmentResourceKind,
     Sequence, Timeline, Token, TopicError,
     encoding::{decode_prefix, put},
 };
@@ -268,7 +268,7 @@ pub enum Rejection {
     #[error("lease {lease} not found: it has expired, was revoked, or never existed")]
     NoSuchLease {
         /// The id of the lease that was not found.
-        lease: ProducerId,
+        lease: LeaseId,
     },
     /// The request writes to a fenced scope without a valid fencing token.
     #[error(
@@ -368,7 +368,7 @@ pub enum Rejection {
     #[error("lease {lease} already exists")]
     LeaseExists {
         /// The lease id.
-        lease: ProducerId,
+        lease: LeaseId,
     },
     /// A bug in the broker made this operation panic. The attempt has changed nothing, and the broker keeps running.
     #[error(

@@ -75,6 +75,10 @@ number! {
     ProducerId
 }
 number! {
+    /// The id of a lease. A lease is a session, so it converts to and from the session's [`ProducerId`].
+    LeaseId
+}
+number! {
     /// A fencing token: the revision that granted it. A later grant has a higher token, and tokens are never reused.
     Token
 }
@@ -89,6 +93,18 @@ number! {
 number! {
     /// The id of a request. The client chooses it, it is unique on a stream, and the response echoes it.
     RequestId
+}
+
+impl From<ProducerId> for LeaseId {
+    fn from(session: ProducerId) -> Self {
+        Self(session.0)
+    }
+}
+
+impl From<LeaseId> for ProducerId {
+    fn from(lease: LeaseId) -> Self {
+        Self(lease.0)
+    }
 }
 
 impl RequestId {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    InvalidRequestPart, ProducerId, RangeResponse, Rejection, Revision,
+    InvalidRequestPart, LeaseId, RangeResult, Rejection, Revision,
     limits::{KV_KEY_BYTES_MAX, check_limit},
 };
 
@@ -150,7 +150,7 @@ pub struct KeyValue {
     /// Number of writes since the key was created, starting at 1. 0 if this item reports a deletion.
     pub version: u64,
     /// The lease that the key is attached to.
-    pub lease: Option<ProducerId>,
+    pub lease: Option<LeaseId>,
 }
 
 /// The parameters of a range read.
@@ -214,7 +214,7 @@ impl RangeQuery {
 
     /// Returns the query for the next page, or `None` if the read is complete. All pages are read at the same revision.
     #[must_use]
-    pub fn next_page(&self, response: &RangeResponse) -> Option<Self> {
+    pub fn next_page(&self, response: &RangeResult) -> Option<Self> {
         let KeyPage { items, rest, .. } = &response.page;
         let keys = rest.clone()?;
         let read = u32::try_from(items.len()).expect("the size of a response is bounded");

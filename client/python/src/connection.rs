@@ -11,7 +11,7 @@ use std::{
 use pyo3::{exceptions::PyValueError, prelude::*};
 use sequor_client::{
     CasBackoff, CasResult, Client, Config, ConsumerBuilder, KeyRange, RangeQuery, UnprocessedPolicy,
-    WatchRequest,
+    WatchQuery,
     protocol::{FenceScope, Offset, RecordFilter, Revision},
 };
 use sequor_jobs::{JobsExt, TaskResolution, TaskUpdateError};
@@ -156,7 +156,7 @@ impl Connection {
     }
 
     fn follow(&self, prefix: BytesArg) -> PyResult<Settings> {
-        Ok(Settings::start(self.0.get()?.1, WatchRequest::new(KeyRange::prefix(prefix.0)).with_snapshot()))
+        Ok(Settings::start(self.0.get()?.1, WatchQuery::new(KeyRange::prefix(prefix.0)).with_snapshot()))
     }
 
     fn append_once(&self, name: String, records: Vec<RecordArg>) -> PyResult<Call> {

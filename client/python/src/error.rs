@@ -158,7 +158,7 @@ impl From<ElectionError> for BindingError {
             ElectionError::Append(error) => error.into(),
             ElectionError::Open(_) => Self::from_error(ExceptionKind::NotWritten, &error),
             ElectionError::Aborted(_) => Self::from_error(ExceptionKind::Conflict, &error),
-            ElectionError::Task(_) => Self::from_error(ExceptionKind::Error, &error),
+            _ => Self::from_error(ExceptionKind::Error, &error),
         }
     }
 }
@@ -233,9 +233,7 @@ impl From<TailError> for BindingError {
     fn from(error: TailError) -> Self {
         match error {
             TailError::Closed => Self::closed(),
-            TailError::Failed(_) | TailError::TooManySubscriptions(_) => {
-                Self::from_error(ExceptionKind::Error, &error)
-            }
+            _ => Self::from_error(ExceptionKind::Error, &error),
         }
     }
 }

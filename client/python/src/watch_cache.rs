@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, convert::Infallible, mem, sync::Arc};
 
 use bytes::Bytes;
 use pyo3::prelude::*;
-use sequor_client::{WatchEvent, WatchRequest};
+use sequor_client::{WatchEvent, WatchQuery};
 use tokio::sync::watch;
 
 use crate::{
@@ -26,7 +26,7 @@ struct KeyCache {
 pub(crate) struct Settings(ProcessLocal<(watch::Receiver<KeyCache>, AbortOnDrop)>);
 
 impl Settings {
-    pub(crate) fn start(runtime: &Arc<RuntimeThread>, watch: WatchRequest) -> Self {
+    pub(crate) fn start(runtime: &Arc<RuntimeThread>, watch: WatchQuery) -> Self {
         let ((cache, receiver), cluster) = (watch::channel(KeyCache::default()), Arc::clone(&runtime.client));
         let task = runtime.tasks.spawn(async move {
             let Err(error) = follow(&cluster, watch, &cache).await;
@@ -38,7 +38,7 @@ impl Settings {
 
 async fn follow(
     cluster: &LazyClient,
-    watch: WatchRequest,
+    watch: WatchQuery,
     cache: &watch::Sender<KeyCache>,
 ) -> Result<Infallible, BindingError> {
     let mut watcher = cluster.kv().await?.watch(watch).await.map_err(BindingError::from_read)?;

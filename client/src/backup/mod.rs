@@ -28,6 +28,7 @@ use crate::{
 
 /// The reason why a backup could not be completed.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum BackupError {
     /// A broker rejected a request, no broker responded within the request timeout, or the client is closed.
     #[error("cannot fetch the next chunk of the backup")]

@@ -27,7 +27,7 @@ use super::{
     producer::{Producer, ProducerOutput},
 };
 use crate::protocol::{
-    Rejection, Request, ResolveRequest, ResolveResponse, Response, Sequence, limits::ABORT_SEQUENCES_MAX,
+    Rejection, Request, ResolveRequest, Response, Sequence, SequenceOutcome, limits::ABORT_SEQUENCES_MAX,
 };
 
 impl Producer {
@@ -113,7 +113,7 @@ impl Producer {
 
     /// Handles the response to an abort. It reports the outcome of `through`, the last sequence number of the batch,
     /// which is also the outcome of the whole batch.
-    fn on_resolved(&mut self, through: Sequence, resolved: ResolveResponse, output: &mut ProducerOutput) {
+    fn on_resolved(&mut self, through: Sequence, resolved: SequenceOutcome, output: &mut ProducerOutput) {
         self.unsent = 0;
         self.resume_after_gap(0);
         let left = self.expired.take().map(|expired| expired.start.max(through.plus(1))..expired.end);
@@ -123,11 +123,11 @@ impl Producer {
             return;
         };
         match (resolved, self.window[at].pending_failure.take()) {
-            (ResolveResponse::Aborted, Some(reason)) => self.finish_failed(at, reason, output),
+            (SequenceOutcome::Aborted, Some(reason)) => self.finish_failed(at, reason, output),
             // The sequence numbers are committed, by this batch or by a newer writer. Only the digest can tell, so
             // resend the batch and let the broker compare it.
             (
-                ResolveResponse::Committed { .. } | ResolveResponse::Aborted | ResolveResponse::Unwritten,
+                SequenceOutcome::Committed { .. } | SequenceOutcome::Aborted | SequenceOutcome::Unwritten,
                 _,
             ) => {
                 self.window[at].abort_at = MonotonicInstant::NEVER;

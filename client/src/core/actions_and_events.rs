@@ -4,7 +4,7 @@ use thiserror::Error;
 
 use crate::protocol::{
     Acks, AppendResponse, BrokerId, Epoch, Offset, ProducerId, ProducerInfo, Rejection, Request, RequestId,
-    RequestMetadata, Response, Sequence, TxnResponse, WatchBatch, batch::Batch,
+    RequestMetadata, Response, Sequence, TransactionResult, WatchBatch, batch::Batch,
 };
 
 /// Whether a producer's sequence numbers have a meaning outside the log, which decides whether they may be aborted.
@@ -103,7 +103,7 @@ pub enum BatchOutcome {
     /// The batch is committed: a quorum has it on stable storage.
     Written(AppendResponse),
     /// The transaction is committed.
-    TxnCommitted(TxnResponse),
+    TxnCommitted(TransactionResult),
     /// The batch was committed so long ago that the brokers no longer have its digest, and could not compare its
     /// content.
     AlreadyCommitted,
@@ -233,6 +233,7 @@ pub struct DeliveredBatch {
 
 /// The reason why a request definitely was not applied, and never will be.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum NotAppliedError {
     /// A broker rejected the request.
     #[error("the request was rejected by the broker")]
@@ -259,6 +260,7 @@ pub enum NotAppliedError {
 
 /// The reason why a subscription has failed permanently.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum SubscriptionFailure {
     /// A broker rejected the subscription.
     #[error("the broker rejected the subscription")]
@@ -308,6 +310,7 @@ fn advice(found: &Rejection) -> &'static str {
 
 /// The reason why a producer could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum OpenProducerFailure {
     /// The requested first sequence number is after the producer's next one, which would leave a gap.
     #[error(

@@ -31,7 +31,7 @@ use super::{
 use crate::protocol::{
     BrokerId, ClusterId, FenceScope, IdempotencyKey, Instance, InvalidRequestPart, LastSeenLogPosition,
     Member, Offset, ProtocolFeature, RecordFilter, Rejection, Request, RequestId, Response, Sequence,
-    ServerHello, Timeline, Token, VERSION, WatchRequest, batch::BatchBuilder, limits::DEADLINE_MS_MAX,
+    ServerHello, Timeline, Token, VERSION, WatchQuery, batch::BatchBuilder, limits::DEADLINE_MS_MAX,
 };
 
 /// How much longer the brokers keep an idempotency key than the client retries its transaction.
@@ -397,7 +397,7 @@ impl ClientCore {
 
     /// Watches keys. Emits [`ClientCoreEvent::Changes`] until the caller unsubscribes, or
     /// [`ClientCoreEvent::SubscriptionEnded`] on failure.
-    pub fn watch(&mut self, now: MonotonicInstant, watch: WatchRequest) -> LocalSubscriptionId {
+    pub fn watch(&mut self, now: MonotonicInstant, watch: WatchQuery) -> LocalSubscriptionId {
         self.add_subscription(now, Subscription::for_watch(watch))
     }
 

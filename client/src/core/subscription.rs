@@ -15,7 +15,7 @@ use super::{
 };
 use crate::protocol::{
     self, BrokerId, Offset, RecordFilter, Rejection, Request, RequestId, SubscribeRequest,
-    SubscriptionBatches, TopicId, WatchRequest, batch::Batch,
+    SubscriptionBatches, TopicId, WatchQuery, batch::Batch,
 };
 
 /// The reason why the rest of a delivery is invalid.
@@ -76,7 +76,7 @@ impl Subscription {
     }
 
     /// Creates a subscription that watches keys.
-    pub(super) fn for_watch(watch: WatchRequest) -> Self {
+    pub(super) fn for_watch(watch: WatchQuery) -> Self {
         Self { watch: Some(WatchCursor::new(watch)), ..Self::new(Offset(0)) }
     }
 

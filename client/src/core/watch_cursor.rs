@@ -3,7 +3,7 @@
 //! A transaction may change more keys than fit in one message, so a stream can break within a revision. The client then
 //! requests that revision again, and skips the changes that it has already delivered.
 
-use crate::protocol::{KeyRange, Revision, WatchBatch, WatchRequest, WatchResponse};
+use crate::protocol::{KeyRange, Revision, WatchBatch, WatchQuery, WatchResponse};
 
 /// The resume position of a watch.
 ///
@@ -11,7 +11,7 @@ use crate::protocol::{KeyRange, Revision, WatchBatch, WatchRequest, WatchRespons
 /// requested again from its start.
 #[derive(Debug)]
 pub(super) struct WatchCursor {
-    watch: WatchRequest,
+    watch: WatchQuery,
     /// The first revision that is not completely delivered. `None` until it is known.
     next_revision: Option<Revision>,
     /// Number of changes of revision `next_revision` that were already delivered.
@@ -21,14 +21,14 @@ pub(super) struct WatchCursor {
 }
 
 impl WatchCursor {
-    pub(super) fn new(watch: WatchRequest) -> Self {
+    pub(super) fn new(watch: WatchQuery) -> Self {
         Self { next_revision: watch.from, watch, delivered: 0, to_skip: 0 }
     }
 
     /// Returns the request that resumes the watch on a new stream.
-    pub(super) fn request(&mut self) -> WatchRequest {
+    pub(super) fn request(&mut self) -> WatchQuery {
         self.to_skip = self.delivered;
-        WatchRequest { from: self.next_revision, snapshot: self.watch.snapshot, ..self.watch.clone() }
+        WatchQuery { from: self.next_revision, snapshot: self.watch.snapshot, ..self.watch.clone() }
     }
 
     /// Returns whether a new stream starts with a snapshot.
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn watch_resumes_within_a_revision() {
-        let mut cursor = WatchCursor::new(WatchRequest::new(KeyRange::all()));
+        let mut cursor = WatchCursor::new(WatchQuery::new(KeyRange::all()));
         assert_eq!(cursor.request().from, None);
         cursor.on_started(WatchResponse { revision: Revision(4), oldest: Revision(1) });
         assert_eq!(
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn interrupted_snapshot_restarts() {
-        let mut cursor = WatchCursor::new(WatchRequest::new(KeyRange::all()).with_snapshot());
+        let mut cursor = WatchCursor::new(WatchQuery::new(KeyRange::all()).with_snapshot());
         assert!(cursor.request().snapshot);
         assert_eq!(deliver(&mut cursor, true, &[("a", 5), ("b", 3)], None).unwrap(), ["a", "b"]);
         assert!(cursor.request().snapshot);

@@ -97,11 +97,12 @@ fn truncated(mut text: String, bytes_max: usize) -> String {
 /// use sequor_client::Record;
 ///
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let billing = client.consumer("billing").producer("orders");
+/// let billing = client.consumer("billing").topic("orders");
 /// billing.run(async |mut orders| {
 ///     while let Some(order) = orders.next().await {
 ///         let order = order?;
-///         orders.commit_with(&order, [Record::new(format!("invoice for {:?}", order.value))]).await?;
+///         let invoice = Record::new(format!("invoice for {:?}", order.value)).with_topic("invoices");
+///         orders.commit_with(&order, [invoice]).await?;
 ///     }
 ///     Ok(())
 /// }).await?;
@@ -115,7 +116,7 @@ fn truncated(mut text: String, bytes_max: usize) -> String {
 /// use sequor_client::Record;
 ///
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let mut orders = client.consumer("billing").producer("orders").join().await?;
+/// let mut orders = client.consumer("billing").topic("orders").join().await?;
 /// let mut number = match orders.state() {
 ///     Some(state) => std::str::from_utf8(state)?.parse()?,
 ///     None => 1,
@@ -123,7 +124,7 @@ fn truncated(mut text: String, bytes_max: usize) -> String {
 /// loop {
 ///     let (batch, mut invoices) = (orders.next_batch(500).await?, Vec::new());
 ///     for order in &batch {
-///         invoices.push(Record::new(format!("invoice {number} for {:?}", order.text())));
+///         invoices.push(Record::new(format!("invoice {number} for {:?}", order.text())).with_topic("invoices"));
 ///         number += 1;
 ///     }
 ///     orders.set_state(number.to_string());

@@ -30,6 +30,7 @@ const DEAD_LETTER_KEY_KINDS: [KeyKind; 3] = [DEAD_LETTER, DEAD_LETTER_OVERFLOW, 
 
 /// A record that a consumer group skipped because it could not process it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DeadLetter {
     /// A copy of the record that could not be processed.
     pub record: TailRecord,

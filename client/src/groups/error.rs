@@ -23,6 +23,7 @@ const GROUPS_NAMED_MAX: usize = 3;
 
 /// An error from joining a consumer group, reading its records, changing its position or trimming the log.
 #[derive(Clone, Debug, Error)]
+#[non_exhaustive]
 pub enum ConsumerError {
     /// This member is no longer active: another member has taken over or is about to, or the group's position was
     /// moved. Nothing was written. Join the group again; for a partition,

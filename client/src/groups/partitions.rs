@@ -34,7 +34,7 @@ use crate::{
     },
     locks::lock::{Lock, LockError},
     protocol::{
-        Compare, CompareOp, ConsumerGroupState, FenceScope, KeyRange, LogBounds, Offset, Op, WatchRequest,
+        Compare, CompareOp, ConsumerGroupState, FenceScope, KeyRange, LogBounds, Offset, Op, WatchQuery,
     },
     stored::{StoredValue as _, kinds},
 };
@@ -124,7 +124,7 @@ impl ConsumerBuilder {
             self.client.count_lags(&mut self.client.lags_of(&group.name).await?, count_mode).await?;
         }
         let created_at = (count_mode == Some(LagCountMode::NewGroup)).then(Instant::now);
-        let watch = async |keys| self.client.kv().watch(WatchRequest::new(keys).with_snapshot()).await;
+        let watch = async |keys| self.client.kv().watch(WatchQuery::new(keys).with_snapshot()).await;
         let members = watch(kinds::LOCK_ENTRY.range(&group.lock_name())).await?;
         let partition_locks =
             watch(kinds::LOCK_ENTRY.names_with_prefix(&format!("{}/", group.lock_name()))).await?;
@@ -240,14 +240,16 @@ impl ConsumerBuilder {
 /// async fn bill(mut orders: Consumer) -> Result<(), ConsumerError> {
 ///     loop {
 ///         let batch = orders.next_batch(500).await?;
-///         let invoices = batch.iter().map(|order| Record::new(format!("invoice for {:?}", order.text())));
+///         let invoices = batch.iter().map(|order| {
+///             Record::new(format!("invoice for {:?}", order.text())).with_topic("invoices")
+///         });
 ///         orders.commit_with(&batch, invoices).await?;
 ///     }
 /// }
 ///
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let four = NonZeroU32::new(4).unwrap();
-/// let mut partitions = client.consumer("billing").producer("orders").join_partitioned(four).await?;
+/// let mut partitions = client.consumer("billing").topic("orders").join_partitioned(four).await?;
 /// loop {
 ///     // One task processes each partition, until a rebalance revokes it.
 ///     tokio::spawn(bill(partitions.next().await?));

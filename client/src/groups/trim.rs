@@ -21,6 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What [`Client::trim_with`] does with records that a consumer group has not processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum UnprocessedPolicy {
     /// Trims nothing, and fails with [`ConsumerError::Unprocessed`].
     Reject,
@@ -32,6 +33,7 @@ pub enum UnprocessedPolicy {
 
 /// The result of [`Client::trim_with`].
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct TrimResult {
     /// The first readable offset.
     pub first: Offset,

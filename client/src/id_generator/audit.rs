@@ -12,6 +12,7 @@ use crate::protocol::KeyValue;
 
 /// The allocation state of an id generator. The end of each range is exclusive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct IdGeneratorStatus {
     /// The highest start value that a caller has stored: see [`IdGenerator::start_at`].
     pub start: u64,

@@ -18,6 +18,7 @@ use crate::{
 
 /// The reason why ids could not be allocated or confirmed.
 #[derive(Clone, Debug, Error)]
+#[non_exhaustive]
 pub enum IdAllocationError {
     /// The reservation has expired, or was already confirmed or released. Another caller may have the range.
     #[error("the id reservation has expired, or was already confirmed or released")]

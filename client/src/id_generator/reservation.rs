@@ -13,7 +13,7 @@ use crate::{
     core::Transaction,
     keys::backoff::CasBackoff,
     protocol::{
-        Compare, CompareOp, KeyRange, Op, ProducerId, Rejection,
+        Compare, CompareOp, KeyRange, LeaseId, Op, Rejection,
         limits::{SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN},
     },
     stored::{
@@ -30,7 +30,7 @@ pub struct IdReservation {
     /// The ids. The end is exclusive.
     pub range: Range<u64>,
     /// The lease that identifies the reservation. A later reservation of the same ids has another lease.
-    pub claim: ProducerId,
+    pub claim: LeaseId,
 }
 
 impl fmt::Display for IdReservation {
@@ -47,7 +47,7 @@ impl FromStr for IdReservation {
             let (range, claim) = text.split_once('/')?;
             let (first, last) = range.split_once('-')?;
             let range = first.parse().ok()?..last.parse::<u64>().ok()?.checked_add(1)?;
-            Some(Self { range, claim: ProducerId(claim.parse().ok()?) })
+            Some(Self { range, claim: LeaseId(claim.parse().ok()?) })
         };
         parse().filter(|parsed| !parsed.range.is_empty()).ok_or(IdAllocationError::InvalidReservation)
     }
@@ -88,7 +88,7 @@ impl IdGenerator {
     async fn try_to_reserve(
         &self,
         count: u64,
-        claim: ProducerId,
+        claim: LeaseId,
     ) -> Result<Option<Range<u64>>, IdAllocationError> {
         let open = |start, end, lease| {
             Op::put(self.range_key(RESERVATION, start), StoredReservation { end, lease }.encode())
@@ -103,7 +103,7 @@ impl IdGenerator {
                 // The ids below the start value keep their key, because its deletion would count as a confirmation.
                 let rest =
                     [whole.start..free.start, end..whole.end].into_iter().filter(|ids| !ids.is_empty());
-                let rest = rest.map(|ids| open(ids.start, ids.end, ProducerId(0)));
+                let rest = rest.map(|ids| open(ids.start, ids.end, LeaseId(0)));
                 (free.start..end, rest.fold(unchanged, Transaction::then))
             }
             None => {
@@ -157,7 +157,7 @@ impl IdGenerator {
     /// [`IdAllocationError::InvalidName`] if the generator's name is invalid, and [`IdAllocationError::Kv`] if the
     /// write fails.
     pub async fn release(&self, reserved: &IdReservation) -> Result<(), IdAllocationError> {
-        let free = StoredReservation { end: reserved.range.end, lease: ProducerId(0) };
+        let free = StoredReservation { end: reserved.range.end, lease: LeaseId(0) };
         self.finish_reservation(
             reserved,
             Op::put(self.range_key(RESERVATION, reserved.range.start), free.encode()),

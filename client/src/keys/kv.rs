@@ -29,8 +29,8 @@ use crate::{
     network::driver_commands::DriverCommand,
     protocol::{
         Compare, CompareOp, FailedCompare, GetEndRequest, Instance, KeepAliveRequest, KeyRange, KeyValue,
-        Offset, OffsetSpec, Op, OpResult, RangeQuery, RangeRequest, RangeResponse, ReadConsistency,
-        Rejection, Response, RetainRequest, Revision, SessionPurpose, TxnResponse, WatchRequest,
+        Offset, OffsetSpec, Op, OpResult, RangeQuery, RangeRequest, RangeResult, ReadConsistency, Rejection,
+        Response, RetainRequest, Revision, SessionPurpose, TransactionResult, WatchQuery,
     },
     records::producer::Producer,
     stored::DecodeError,
@@ -106,6 +106,7 @@ pub enum CasResult {
 
 /// An error from reading or writing keys.
 #[derive(Clone, Debug, Error)]
+#[non_exhaustive]
 pub enum KvError {
     /// A request was rejected or timed out, or the client is closed. No key was written.
     #[error(transparent)]
@@ -210,7 +211,7 @@ impl Kv {
     /// immediately, even without a quorum. Writes still go to the leader, and watches are not affected.
     ///
     /// ```no_run
-    /// use sequor_client::protocol::ReadConsistency;
+    /// use sequor_client::ReadConsistency;
     ///
     /// # async fn example(kv: sequor_client::Kv) -> Result<(), sequor_client::KvError> {
     /// let possibly_stale = kv.with_reads(ReadConsistency::Stale).get("config/mode").await?;
@@ -240,7 +241,7 @@ impl Kv {
     ///
     /// Returns [`KvError::Read`] if the read is rejected or times out, or if the client is closed. The rejection is
     /// [`Rejection::Compacted`] or [`Rejection::FutureRevision`] if the query's revision is not available.
-    pub async fn range(&self, query: RangeQuery) -> Result<RangeResponse, KvError> {
+    pub async fn range(&self, query: RangeQuery) -> Result<RangeResult, KvError> {
         Ok(self.client.read(RangeRequest { query, history: false }, self.read_consistency).await?)
     }
 
@@ -251,7 +252,7 @@ impl Kv {
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. The rejection is
     /// [`Rejection::Compacted`] if the revision is compacted before the last page is read.
-    pub async fn all(&self, query: RangeQuery) -> Result<RangeResponse, KvError> {
+    pub async fn all(&self, query: RangeQuery) -> Result<RangeResult, KvError> {
         let mut all = self.range(query.clone()).await?;
         let mut next = query.next_page(&all);
         while let Some(query) = next {
@@ -275,7 +276,7 @@ impl Kv {
         key: impl Into<Bytes>,
         before: Option<Revision>,
         limit: u32,
-    ) -> Result<RangeResponse, KvError> {
+    ) -> Result<RangeResult, KvError> {
         let at = before.map(|before| Revision(before.0.saturating_sub(1)));
         let query = RangeQuery { at, ..RangeQuery::new(KeyRange::one(key)).limit(limit) };
         Ok(self.client.read(RangeRequest { query, history: true }, self.read_consistency).await?)
@@ -315,7 +316,7 @@ impl Kv {
                 .await?;
             let put = Transaction::new().then(Op::put(key.clone(), value.clone()).with_lease(lease));
             let (renewed, done) = tokio::join!(
-                self.client.call(KeepAliveRequest { sessions: vec![lease] }),
+                self.client.call(KeepAliveRequest { sessions: vec![lease.into()] }),
                 self.transact(put)
             );
             match renewed {
@@ -453,7 +454,7 @@ impl Kv {
     ///   [`KvError::outcome`].
     /// - [`KvError::Session`] if the handle's session cannot be opened. Nothing was written.
     /// - [`KvError::Read`] if the handle's first write times out and was definitely not applied.
-    pub async fn transact(&self, mut transaction: Transaction) -> Result<TxnResponse, KvError> {
+    pub async fn transact(&self, mut transaction: Transaction) -> Result<TransactionResult, KvError> {
         let deadline = Instant::now() + self.client.config().request_timeout;
         transaction.newest_token = Some(self.client.newest_token());
         let mut write_mode = Arc::clone(&self.write_mode).lock_owned().await;
@@ -535,10 +536,10 @@ impl Kv {
     /// from now on delivers every change that is written after this call returns.
     ///
     /// ```no_run
-    /// use sequor_client::{KeyRange, WatchRequest, WatchEvent};
+    /// use sequor_client::{KeyRange, WatchQuery, WatchEvent};
     ///
     /// # async fn example(kv: sequor_client::Kv) -> Result<(), Box<dyn std::error::Error>> {
-    /// let mut watcher = kv.watch(WatchRequest::new(KeyRange::prefix("config/")).with_snapshot()).await?;
+    /// let mut watcher = kv.watch(WatchQuery::new(KeyRange::prefix("config/")).with_snapshot()).await?;
     /// loop {
     ///     match watcher.recv().await? {
     ///         WatchEvent::Reset => println!("a snapshot follows"),
@@ -554,7 +555,7 @@ impl Kv {
     /// Returns [`KvError::Read`] if the cluster does not respond in time, if the client is closed, or if it has reached
     /// its limit of open watches and tails ([`CallError::TooManySubscriptions`]). The watcher itself reports later
     /// rejections.
-    pub async fn watch(&self, mut watch: WatchRequest) -> Result<Watcher, KvError> {
+    pub async fn watch(&self, mut watch: WatchQuery) -> Result<Watcher, KvError> {
         // Fail here if the cluster is unreachable.
         let (newest, _) = self.revision().await?;
         if watch.from.is_none() && !watch.snapshot {

@@ -18,7 +18,7 @@ use crate::{
     network::driver_commands::{
         DELIVERIES_MAX, DriverCommand, DroppedHandle, SubscriptionSink, WatchDelivery,
     },
-    protocol::{KeyChange, Revision, WatchRequest},
+    protocol::{KeyChange, Revision, WatchQuery},
 };
 
 /// An event that a [`Watcher`] delivers.
@@ -51,7 +51,7 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    pub(crate) async fn start(client: Client, watch: WatchRequest) -> Result<Self, CallError> {
+    pub(crate) async fn start(client: Client, watch: WatchQuery) -> Result<Self, CallError> {
         let stream = client.reserve_subscription()?;
         let permits = Arc::new(Semaphore::new(DELIVERIES_MAX));
         let (changes, deliveries) = mpsc::unbounded_channel();

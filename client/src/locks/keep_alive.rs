@@ -22,7 +22,7 @@ use crate::{
     core::TargetBroker,
     error::CallError,
     locks::suspend_aware_clock::Stopwatch,
-    protocol::{KeepAliveRequest, ProducerId, limits::RENEWALS_MAX},
+    protocol::{KeepAliveRequest, LeaseId, limits::RENEWALS_MAX},
 };
 
 /// Number of renewals per TTL.
@@ -59,11 +59,11 @@ impl Default for LeaseRenewer {
 
 #[derive(Debug, Default)]
 struct LeaseRenewerState {
-    leases: BTreeMap<ProducerId, TrackedLease>,
+    leases: BTreeMap<LeaseId, TrackedLease>,
     /// Leases that were dropped and still have to be revoked.
-    to_revoke: Vec<ProducerId>,
+    to_revoke: Vec<LeaseId>,
     /// Leases whose revocation the cluster has not acknowledged.
-    failed_revokes: Vec<ProducerId>,
+    failed_revokes: Vec<LeaseId>,
     /// When the renewal task wakes up next, or `None` if the task is not running.
     next_wakeup: Option<Instant>,
 }
@@ -76,7 +76,7 @@ struct TrackedLease {
 }
 
 /// A drop guard that queues its lease in `failed_revokes`, unless the guard was disarmed by taking the lease id.
-struct RevokeGuard<'a>(&'a LeaseRenewer, Option<ProducerId>);
+struct RevokeGuard<'a>(&'a LeaseRenewer, Option<LeaseId>);
 
 impl Drop for RevokeGuard<'_> {
     fn drop(&mut self) {
@@ -90,13 +90,7 @@ impl LeaseRenewer {
     }
 
     /// Starts renewing a lease. Its TTL counts from the request, so the first renewal after a slow grant is early.
-    pub(crate) fn register(
-        &self,
-        client: &Client,
-        id: ProducerId,
-        ttl: Duration,
-        renewals: LastRenewalSender,
-    ) {
+    pub(crate) fn register(&self, client: &Client, id: LeaseId, ttl: Duration, renewals: LastRenewalSender) {
         self.retry_revokes(client);
         let age = renewals.borrow().as_ref().map_or(Duration::ZERO, Stopwatch::elapsed);
         let due = Instant::now() + (ttl / RENEWALS_PER_TTL).saturating_sub(age);
@@ -111,7 +105,7 @@ impl LeaseRenewer {
     }
 
     /// Stops renewing a lease. If `should_revoke` is set, also revokes it in the background.
-    pub(crate) fn unregister(&self, client: &Client, id: ProducerId, should_revoke: bool) {
+    pub(crate) fn unregister(&self, client: &Client, id: LeaseId, should_revoke: bool) {
         let mut state = self.state();
         let tracked = state.leases.remove(&id);
         let should_revoke = tracked.is_some() && should_revoke;
@@ -133,7 +127,7 @@ impl LeaseRenewer {
     }
 
     /// Revokes a lease. Retries later if the cluster is unreachable or the caller cancels.
-    pub(crate) async fn revoke(&self, client: &Client, id: ProducerId) -> Result<(), CallError> {
+    pub(crate) async fn revoke(&self, client: &Client, id: LeaseId) -> Result<(), CallError> {
         let mut revoke_guard = RevokeGuard(self, Some(id));
         let revoked = client.revoke(id).await;
         revoke_guard.1.take_if(|_| !revoked.as_ref().is_err_and(CallError::is_outage));
@@ -178,7 +172,7 @@ impl LeaseRenewer {
 
     /// Returns the leases to renew now, and schedules them again one renewal interval later, whether or not the renewal
     /// succeeds.
-    fn take_due(&self) -> Vec<(ProducerId, Duration)> {
+    fn take_due(&self) -> Vec<(LeaseId, Duration)> {
         let (mut state, now) = (self.state(), Instant::now());
         let is_due =
             |tracked: &TrackedLease| tracked.due <= now + tracked.ttl / RENEWALS_PER_TTL / COALESCE_DIVISOR;
@@ -195,14 +189,18 @@ impl LeaseRenewer {
     }
 
     /// Renews the given leases now. Each is paired with its TTL.
-    pub(crate) async fn renew(&self, client: &Client, due: Vec<(ProducerId, Duration)>) {
+    pub(crate) async fn renew(&self, client: &Client, due: Vec<(LeaseId, Duration)>) {
         // Wait for the longest TTL: a response that is too late for a short lease still renews the longer ones.
         let longest = due.iter().map(|(_, ttl)| *ttl).max().unwrap_or_default();
         let timeout = longest.min(client.config().request_timeout);
         let sessions: Vec<_> = due.into_iter().map(|(id, _)| id).collect();
         let sent_at = Stopwatch::start(client.config());
         let ttls_ms = match client
-            .call_with_timeout(KeepAliveRequest { sessions: sessions.clone() }, TargetBroker::Leader, timeout)
+            .call_with_timeout(
+                KeepAliveRequest { sessions: sessions.iter().copied().map(Into::into).collect() },
+                TargetBroker::Leader,
+                timeout,
+            )
             .await
         {
             Ok(alive) => alive.ttls_ms,

@@ -8,7 +8,7 @@ use tokio::{sync::watch, task::AbortHandle, time::sleep};
 use crate::{
     client::Client,
     keys::watch::{WatchEvent, Watcher},
-    protocol::{KeyRange, Revision, Token, WatchRequest},
+    protocol::{KeyRange, Revision, Token, WatchQuery},
 };
 
 /// Reports when a lock's key is deleted, either directly or because its lease has ended. Dropping it ends the watch.
@@ -24,7 +24,7 @@ impl KeyWatch {
     pub(super) fn start(client: &Client, key: Bytes, token: Token, delay: Duration) -> Self {
         let is_deleted = watch::Sender::new(false);
         let (sender, request) =
-            (is_deleted.clone(), WatchRequest::new(KeyRange::One(key)).since(Revision(token.0 + 1)));
+            (is_deleted.clone(), WatchQuery::new(KeyRange::One(key)).since(Revision(token.0 + 1)));
         let task = client.spawn(|client| async move {
             if !delay.is_zero() {
                 sleep(delay).await;

@@ -8,7 +8,7 @@ use crate::{
     client::Client,
     error::CallError,
     locks::suspend_aware_clock::Stopwatch,
-    protocol::{Instance, OpenSessionRequest, ProducerId, RevokeRequest, SessionPurpose},
+    protocol::{Instance, LeaseId, OpenSessionRequest, RevokeRequest, SessionPurpose},
 };
 
 /// The assumed maximum clock drift between two machines is `1 / CLOCK_DRIFT_DIVISOR` (2 %). The holder considers
@@ -36,7 +36,7 @@ const SUSPEND_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Lease {
     client: Client,
-    id: ProducerId,
+    id: LeaseId,
     ttl: Duration,
     /// Measures the time since the last successful renewal request was sent. `None` once the lease has ended.
     last_renewal: watch::Receiver<Option<Stopwatch>>,
@@ -45,7 +45,7 @@ pub struct Lease {
 impl Lease {
     /// Returns the lease ID.
     #[must_use]
-    pub fn id(&self) -> ProducerId {
+    pub fn id(&self) -> LeaseId {
         self.id
     }
 
@@ -182,6 +182,7 @@ impl Client {
     /// Returns [`CallError::Rejected`] if a broker rejects the request, for example because `ttl` or the number of
     /// leases exceeds the limit for `purpose`. Returns [`CallError::TimedOut`] or [`CallError::Unknown`] on a timeout,
     /// and [`CallError::Closed`] if the client is closed.
+    #[doc(hidden)]
     pub async fn lease_for(&self, purpose: SessionPurpose, ttl: Duration) -> Result<Lease, CallError> {
         let sent_at = Stopwatch::start(self.config());
         let id = self.grant_for_instance(Instance(rand::random()), ttl, purpose).await?;
@@ -197,7 +198,7 @@ impl Client {
     /// Returns [`CallError::Rejected`] if a broker rejects the request, for example because `ttl` is out of range or
     /// the cluster has too many leases. Returns [`CallError::TimedOut`] or [`CallError::Unknown`] on a timeout, and
     /// [`CallError::Closed`] if the client is closed.
-    pub async fn grant(&self, ttl: Duration) -> Result<ProducerId, CallError> {
+    pub async fn grant(&self, ttl: Duration) -> Result<LeaseId, CallError> {
         self.grant_for_instance(Instance(rand::random()), ttl, SessionPurpose::Lease).await
     }
 
@@ -207,9 +208,9 @@ impl Client {
         instance: Instance,
         ttl: Duration,
         purpose: SessionPurpose,
-    ) -> Result<ProducerId, CallError> {
+    ) -> Result<LeaseId, CallError> {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        Ok(self.call(OpenSessionRequest { instance, ttl_ms, purpose, requested_id: None }).await?.id)
+        Ok(self.call(OpenSessionRequest { instance, ttl_ms, purpose, requested_id: None }).await?.id.into())
     }
 
     /// Revokes any lease or session by its ID. Idempotent.
@@ -220,7 +221,7 @@ impl Client {
     /// closed. On a timeout, returns [`CallError::TimedOut`] if the request was not applied, or [`CallError::Unknown`]
     /// if it may have been. The rejection is [`Rejection::NoSuchLease`](crate::protocol::Rejection::NoSuchLease) if no
     /// lease ever had this ID.
-    pub async fn revoke(&self, lease: ProducerId) -> Result<(), CallError> {
-        self.call(RevokeRequest { session: lease }).await
+    pub async fn revoke(&self, lease: LeaseId) -> Result<(), CallError> {
+        self.call(RevokeRequest { session: lease.into() }).await
     }
 }

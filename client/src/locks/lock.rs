@@ -37,8 +37,8 @@ use crate::{
         lease::{Lease, LeaseValidity},
     },
     protocol::{
-        Compare, CompareOp, FailedCompare, FenceScope, KeyRange, KeyValue, Offset, Op, OpResult, ProducerId,
-        RangeQuery, Rejection, Revision, SessionPurpose, Token, TxnResponse, WatchRequest,
+        Compare, CompareOp, FailedCompare, FenceScope, KeyRange, KeyValue, LeaseId, Offset, Op, OpResult,
+        RangeQuery, Rejection, Revision, SessionPurpose, Token, TransactionResult, WatchQuery,
         limits::{LOCK_SLOTS_MAX, NAME_BYTES_MAX},
     },
     stored::{
@@ -52,25 +52,26 @@ const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// that waiters on an overloaded machine eventually keep their position in the queue.
 const WAITER_TTL: Duration = Duration::from_secs(3);
 
-fn put_entry_op(key: &Bytes, entry: &StoredLockEntry, lease: ProducerId) -> Op {
+fn put_entry_op(key: &Bytes, entry: &StoredLockEntry, lease: LeaseId) -> Op {
     Op::put(key.clone(), entry.encode()).with_lease(lease)
 }
 
 /// Returns the key of a lock's queue for the holder lease `lease`. Keys with the same number of slots share a prefix.
-pub(super) fn queue_key(name: &str, slots: usize, lease: ProducerId) -> Bytes {
+pub(super) fn queue_key(name: &str, slots: usize, lease: LeaseId) -> Bytes {
     LOCK_ENTRY.subkey(name, format!("{slots:08x}{:016x}", lease.0))
 }
 
 /// Returns the operation that writes the queue entry of a holder.
-pub(super) fn held_entry_op(key: &Bytes, value: Bytes, lease: ProducerId) -> Op {
+pub(super) fn held_entry_op(key: &Bytes, value: Bytes, lease: LeaseId) -> Op {
     put_entry_op(key, &StoredLockEntry { is_held: true, value }, lease)
 }
 
 /// An entry in a lock's queue: a holder or a waiter.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LockQueueEntry {
     /// The lease that the entry is attached to.
-    pub lease: ProducerId,
+    pub lease: LeaseId,
     /// The description that the client set with [`LockBuilder::value`].
     pub value: Bytes,
     /// The fencing token, or `None` for a waiter.
@@ -95,6 +96,7 @@ impl LockQueueEntry {
 
 /// An error from acquiring or using a lock.
 #[derive(Clone, Debug, Error)]
+#[non_exhaustive]
 pub enum LockError {
     /// Another client holds the lock, and the caller chose not to wait.
     #[error("{}", held_by(.holders))]
@@ -377,7 +379,7 @@ impl LockBuilder {
         let claim = |is_held, lease: &Lease| {
             put_entry_op(&key, &StoredLockEntry { is_held, value: self.value.clone() }, lease.id())
         };
-        let grant = |done: TxnResponse| LockGrant::from_response(key.clone(), &done);
+        let grant = |done: TransactionResult| LockGrant::from_response(key.clone(), &done);
         let is_vacant = Compare::Version(queue.clone(), CompareOp::Equal, 0);
         let response = kv.transact(self.acquire_txn(is_vacant, hold, claim(true, hold))).await?;
         if response.failed_compare.is_none() {
@@ -474,7 +476,7 @@ fn ranges_outside(queue: &KeyRange, subrange: &KeyRange) -> Vec<KeyRange> {
 }
 
 /// Parses the number of slots from the key that the transaction read.
-fn parse_slots(read: &TxnResponse, at: usize) -> Option<usize> {
+fn parse_slots(read: &TransactionResult, at: usize) -> Option<usize> {
     let Some(OpResult::Get(found)) = read.results.first() else { return None };
     let digits = found.items.first()?.key.get(at..at + 8)?;
     usize::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
@@ -488,7 +490,7 @@ struct LockGrant {
 }
 
 impl LockGrant {
-    fn from_response(key: Bytes, done: &TxnResponse) -> Self {
+    fn from_response(key: Bytes, done: &TransactionResult) -> Self {
         Self { key, token: Token(done.revision.0), end: done.end }
     }
 }
@@ -530,7 +532,7 @@ impl QueuePosition<'_> {
             }
             BlockingEntries::Predecessor { key, at } => (KeyRange::One(key.clone()), at),
         };
-        let mut watcher = self.kv.watch(WatchRequest::new(keys).since(at.plus(1))).await?;
+        let mut watcher = self.kv.watch(WatchQuery::new(keys).since(at.plus(1))).await?;
         loop {
             let change = match watcher.recv().await? {
                 WatchEvent::Changed(change) => change.current,
@@ -573,7 +575,7 @@ impl QueuePosition<'_> {
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use sequor_client::protocol::FenceScope;
+/// use sequor_client::FenceScope;
 ///
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let lock = client.lock("deploy").fence(FenceScope::Prefix("deploy/".into())).acquire().await?;

@@ -9,12 +9,13 @@ use crate::{
         watch::{WatchEvent, Watcher},
     },
     locks::lock::{LockError, LockQueueEntry},
-    protocol::{KeyChange, RangeQuery, WatchRequest},
+    protocol::{KeyChange, RangeQuery, WatchQuery},
     stored::{DecodeError, kinds::LOCK_ENTRY},
 };
 
 /// A change to a lock's queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LockChange {
     /// The name of the lock.
     pub lock: String,
@@ -55,13 +56,13 @@ impl LockChange {
 /// An ordered stream of changes to all locks, created by [`Client::watch_locks`]. Intended for monitoring: if the
 /// reader falls behind a compaction, the compacted changes are skipped.
 #[derive(Debug)]
-pub struct LockWatcher {
+pub struct LockChangeWatcher {
     watcher: Watcher,
     /// Whether the watcher is delivering a snapshot rather than changes.
     is_in_snapshot: bool,
 }
 
-impl LockWatcher {
+impl LockChangeWatcher {
     /// Waits for the next change, without a timeout. Cancel safe.
     ///
     /// # Errors
@@ -108,8 +109,8 @@ impl Client {
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond in time, if the client is closed, or if it has reached
     /// its limit of open watches and tails. The watcher itself reports later rejections.
-    pub async fn watch_locks(&self) -> Result<LockWatcher, KvError> {
-        let watcher = self.kv().watch(WatchRequest::new(LOCK_ENTRY.all()).with_previous()).await?;
-        Ok(LockWatcher { watcher, is_in_snapshot: false })
+    pub async fn watch_locks(&self) -> Result<LockChangeWatcher, KvError> {
+        let watcher = self.kv().watch(WatchQuery::new(LOCK_ENTRY.all()).with_previous()).await?;
+        Ok(LockChangeWatcher { watcher, is_in_snapshot: false })
     }
 }

@@ -5,11 +5,11 @@
 //! | `lease.rs`, `keep_alive.rs`, `suspend_aware_clock.rs` | leases and their keep-alive task |
 //! | `lock.rs`, `key_watch.rs` | locks and elections |
 //! | `shared_lease.rs` | short-lived locks without log entries of their own |
-//! | `holder_observer.rs`, `lock_watcher.rs` | watching the holder of one lock, and all locks |
+//! | `holder_watcher.rs`, `lock_watcher.rs` | watching the holder of one lock, and all locks |
 //! | `fence.rs`, `stale_holder_reports.rs`, `token_validator.rs` | fences, rejected writes, and fencing outside the cluster |
 
 pub(crate) mod fence;
-pub(crate) mod holder_observer;
+pub(crate) mod holder_watcher;
 pub(crate) mod keep_alive;
 mod key_watch;
 pub(crate) mod lease;

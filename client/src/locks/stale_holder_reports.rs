@@ -27,6 +27,7 @@ const REPORT_TTL: Duration = Duration::from_secs(3600);
 
 /// A former lock holder that still tried to write. Returned by [`Client::stale_holders`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct StaleLockHolder {
     /// The former holder, with its fencing token.
     pub entry: LockQueueEntry,

@@ -21,6 +21,7 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// An error from opening a [`TokenValidator`] or validating a fencing token.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum TokenValidatorError {
     /// A higher fencing token was already accepted, so the caller has lost its lock.
     #[error("fencing token {token} is stale: the higher token {highest} has already been admitted")]
@@ -54,7 +55,7 @@ pub enum TokenValidatorError {
 ///
 /// ```
 /// use std::time::Duration;
-/// use sequor_client::{TokenValidator, protocol::Token};
+/// use sequor_client::{TokenValidator, Token};
 ///
 /// # let dir = tempfile::tempdir()?;
 /// # let dir = dir.path();

@@ -14,7 +14,7 @@ use crate::{
     error::{AppendError, CallError, OpenProducerError, TailError},
     protocol::{
         self, FenceScope, Member, Offset, ProducerId, RecordFilter, Rejection, Request, Response, Token,
-        WatchBatch, WatchRequest,
+        WatchBatch, WatchQuery,
     },
     records::{
         ack_waiters::WriteWaiter,
@@ -118,7 +118,7 @@ pub(crate) enum DriverCommand {
         offset: Offset,
     },
     Watch {
-        watch: WatchRequest,
+        watch: WatchQuery,
         permits: Arc<Semaphore>,
         sink: SubscriptionSink,
         reply: ReplySender<LocalSubscriptionId>,

@@ -25,6 +25,7 @@ use crate::{
 
 /// An error while loading the TLS configuration of a client.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum TlsError {
     /// A file is missing, or is not valid PEM.
     #[error("cannot read {what} from {}", .path.display())]

@@ -14,7 +14,7 @@ use crate::{
     core::{BatchOutcome, EnqueueError, NotAppliedError},
     error::AppendError,
     network::connection_error::BrokerConnectionError,
-    protocol::{Sequence, TxnResponse},
+    protocol::{Sequence, TransactionResult},
     records::{
         append_result::{AppendAck, LostRecordRange},
         write_failures::WriteFailures,
@@ -40,7 +40,7 @@ pub(crate) enum ResultSender {
     /// Sends the outcome of a record or a batch.
     Append(oneshot::Sender<CallerResult>),
     /// Sends the outcome of a transaction.
-    Transaction(oneshot::Sender<Result<TxnResponse, AppendError>>),
+    Transaction(oneshot::Sender<Result<TransactionResult, AppendError>>),
 }
 
 /// A pending write: a submitted record, batch or transaction whose caller waits for the outcome.
@@ -213,7 +213,7 @@ impl WriteWaiters {
     }
 
     /// Completes the caller of an applied transaction.
-    fn complete_transaction(&mut self, first: Sequence, transacted: TxnResponse) {
+    fn complete_transaction(&mut self, first: Sequence, transacted: TransactionResult) {
         let caller = self.waiters.remove(self.find(first));
         if let Some(ResultSender::Transaction(to)) = caller.and_then(|caller| caller.sender) {
             // The caller may have stopped waiting.

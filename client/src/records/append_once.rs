@@ -25,6 +25,7 @@ pub struct AppendOnceResult {
 
 /// An error from [`Client::append_once`]. It is always safe to retry with the same records.
 #[derive(Clone, Debug, Error)]
+#[non_exhaustive]
 pub enum AppendOnceError {
     /// The producer could not be looked up.
     #[error("cannot look up which records the producer has already written")]
@@ -81,7 +82,8 @@ impl Client {
     /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// use sequor_client::Record;
     ///
-    /// let done = client.append_once("orders/2026-12", ["order 1", "order 2"].map(Record::new)).await?;
+    /// let orders = ["order 1", "order 2"].map(|text| Record::new(text).with_topic("orders"));
+    /// let done = client.append_once("orders/2026-12", orders).await?;
     /// println!("{} were already written, {} are new", done.already, done.new);
     /// # Ok(())
     /// # }

@@ -8,6 +8,7 @@ use crate::{
 /// The position in the log of a written batch or record. The records are durable on a quorum unless `provisional` is
 /// set.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AppendAck {
     /// Sequence number of the first record.
     pub first_sequence: Sequence,

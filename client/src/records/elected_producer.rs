@@ -31,6 +31,7 @@ use crate::{
 
 /// An error from campaigning for a producer, or from the leader's task.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum ElectionError {
     /// The election's lock cannot be acquired, for example because the name or the TTL is invalid.
     #[error("cannot campaign for the producer")]
@@ -64,7 +65,7 @@ impl Client {
     /// // However many processes run this, and whichever are killed, the log gets each order once.
     /// client.elected_producer("orders").run(async |producer, next| {
     ///     for number in next..1000 {
-    ///         producer.append(Record::new(format!("order {number}"))).await?;
+    ///         producer.append(Record::new(format!("order {number}")).with_topic("orders")).await?;
     ///     }
     ///     Ok(())
     /// }).await?;

@@ -20,7 +20,7 @@ use crate::{
     locks::suspend_aware_clock::Stopwatch,
     network::driver_commands::{DriverCommand, DroppedHandle, OpenedProducer},
     protocol::{
-        self, CompressionCodec, Epoch, KeepAliveRequest, TxnResponse,
+        self, CompressionCodec, Epoch, KeepAliveRequest, TransactionResult,
         batch::{BatchBuilder, BatchPushError, Record},
     },
     records::{
@@ -76,15 +76,15 @@ pub(crate) struct ProducerSettings {
 ///
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let producer = client.producer("orders").open().await?;
-/// let ack = producer.append(Record::new("tea").with_key("table 4")).await?;
+/// let ack = producer.append(Record::new("tea").with_topic("orders").with_key("table 4")).await?;
 /// println!("written at offset {}", ack.first_offset);
 ///
 /// // One atomic batch.
-/// producer.append_batch(["coffee", "cake"].map(Record::new)).await?;
+/// producer.append_batch(["coffee", "cake"].map(|text| Record::new(text).with_topic("orders"))).await?;
 ///
 /// // For throughput: queue many records, and check them all with one flush.
 /// for number in 0..100_000 {
-///     drop(producer.send(Record::new(format!("order {number}"))).await?);
+///     drop(producer.send(Record::new(format!("order {number}")).with_topic("orders")).await?);
 /// }
 /// producer.flush().await?;
 /// # Ok(())
@@ -358,7 +358,7 @@ impl Producer {
     /// - [`AppendError::Fenced`] or [`AppendError::Broken`] if the producer can no longer write. Nothing was sent.
     /// - [`AppendError::Unknown`] or [`AppendError::Closed`] if the deadline passes or the client is closed before the
     ///   outcome is known. It may have been applied.
-    pub async fn transact(&self, transaction: Transaction) -> Result<TxnResponse, AppendError> {
+    pub async fn transact(&self, transaction: Transaction) -> Result<TransactionResult, AppendError> {
         self.transact_with_deadline(transaction, Instant::now() + self.settings.request_timeout).await
     }
 
@@ -366,7 +366,7 @@ impl Producer {
         &self,
         mut transaction: Transaction,
         deadline: Instant,
-    ) -> Result<TxnResponse, AppendError> {
+    ) -> Result<TransactionResult, AppendError> {
         transaction.set_default_timestamp(self.client.wall_clock_ms());
         let (reply, outcome) = oneshot::channel();
         let (bytes, content) = (transaction.bytes(), WriteSubmission::Transaction(transaction));

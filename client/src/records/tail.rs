@@ -33,7 +33,7 @@ pub(crate) const NO_END: Offset = Offset(u64::MAX);
 ///
 /// ```no_run
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let mut tail = client.tail(client.end().await?.first).await?;
+/// let mut tail = client.tail_topic("orders", client.bounds(Some("orders")).await?.first).await?;
 /// while let Some(record) = tail.next().await {
 ///     let record = record?;
 ///     println!("{} {:?} {:?}", record.offset, record.key, record.text());

@@ -12,6 +12,7 @@ use crate::protocol::{
 /// A record that was read from the log, with its offset and producer. Cloning it does not copy the key or the value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[doc(alias = "Message", alias = "ConsumerRecord")]
+#[non_exhaustive]
 pub struct TailRecord {
     /// The record's offset in what was read: in the topic for a reader of a topic, and otherwise in the log.
     pub offset: Offset,
@@ -33,6 +34,7 @@ pub struct TailRecord {
 
 /// The topic of a [`TailRecord`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RecordTopic {
     /// The name of the topic.
     pub name: Arc<str>,

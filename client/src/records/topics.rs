@@ -29,7 +29,7 @@ impl Client {
     ///
     /// Returns [`CallError::Rejected`] with [`TopicError::InvalidName`], with [`TopicError::Exists`] if the topic has
     /// another retention, or with [`TooMany`](crate::protocol::Rejection::TooMany) if there are 250,000 topics. See
-    /// [`Client::call`] for the other errors.
+    /// [`CallError`] for the other errors.
     pub async fn create_topic(&self, name: &str, retention: TopicRetention) -> Result<TopicInfo, CallError> {
         self.change_topic(name, TopicChange::Create(retention)).await
     }
@@ -39,7 +39,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`CallError::Rejected`] with [`TopicError::NotFound`] if the topic does not exist. See [`Client::call`]
+    /// Returns [`CallError::Rejected`] with [`TopicError::NotFound`] if the topic does not exist. See [`CallError`]
     /// for the other errors.
     pub async fn set_topic_retention(
         &self,
@@ -56,7 +56,7 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`CallError::Rejected`] with [`TopicInUse`](crate::protocol::Rejection::TopicInUse) while a consumer
-    /// group reads the topic. See [`Client::call`] for the other errors.
+    /// group reads the topic. See [`CallError`] for the other errors.
     pub async fn delete_topic(&self, name: &str) -> Result<bool, CallError> {
         let Some(topic) = self.topic(name).await? else { return Ok(false) };
         self.call(ChangeTopicRequest { name: topic.name, change: TopicChange::Delete(topic.id) }).await?;
@@ -72,7 +72,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`CallError::Rejected`] if the name is invalid. See [`Client::call`] for the other errors.
+    /// Returns [`CallError::Rejected`] if the name is invalid. See [`CallError`] for the other errors.
     pub async fn topic(&self, name: &str) -> Result<Option<TopicInfo>, CallError> {
         check_topic_name(name).map_err(CallError::Rejected)?;
         Ok(self.call(ListTopicsRequest { from: name.to_owned(), limit: 1 }).await?.topics.pop())
@@ -82,7 +82,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`CallError::Rejected`] with [`TopicError::NotFound`] if the topic does not exist. See [`Client::call`]
+    /// Returns [`CallError::Rejected`] with [`TopicError::NotFound`] if the topic does not exist. See [`CallError`]
     /// for the other errors.
     pub async fn topic_erasure(&self, name: &str) -> Result<TopicErasure, CallError> {
         let found = self.call(ListTopicsRequest { from: name.to_owned(), limit: 1 }).await?;
@@ -98,7 +98,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`CallError::Rejected`] if the client lacks the ACL rule `read state`. See [`Client::call`] for the
+    /// Returns [`CallError::Rejected`] if the client lacks the ACL rule `read state`. See [`CallError`] for the
     /// other errors.
     pub async fn topics(&self, prefix: &str) -> Result<Vec<TopicInfo>, CallError> {
         let (mut all, mut next) = (Vec::new(), Some(prefix.to_owned()));
@@ -115,7 +115,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`CallError::Rejected`] if the name is invalid. See [`Client::call`] for the other errors.
+    /// Returns [`CallError::Rejected`] if the name is invalid. See [`CallError`] for the other errors.
     pub async fn bounds(&self, topic: Option<&str>) -> Result<LogBounds, CallError> {
         self.call(GetEndRequest { at: OffsetSpec::Now, topic: topic.map(str::to_owned) }).await
     }
@@ -125,7 +125,7 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`CallError::Rejected`] if the name is invalid, or if the client may not read the topic. See
-    /// [`Client::call`] for the other errors.
+    /// [`CallError`] for the other errors.
     pub async fn offset_at_in(&self, topic: Option<&str>, time_ms: i64) -> Result<Offset, CallError> {
         let at = OffsetSpec::Time(u64::try_from(time_ms).unwrap_or_default());
         Ok(self.call(GetEndRequest { at, topic: topic.map(str::to_owned) }).await?.end)

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{KeyKind, Namespace, StoredValue};
-use crate::protocol::ProducerId;
+use crate::protocol::LeaseId;
 
 /// A [`Counter`](super::Counter) with the first id that was never allocated or skipped; at least the start value.
 pub(crate) const NEXT: KeyKind = Namespace::IDS.kind("next");
@@ -20,7 +20,7 @@ pub(crate) struct StoredReservation {
     /// The first id after the range.
     pub(crate) end: u64,
     /// The reservation's lease. The range must be confirmed before the lease expires. 0 if the range was released.
-    pub(crate) lease: ProducerId,
+    pub(crate) lease: LeaseId,
 }
 
 impl StoredValue for StoredReservation {

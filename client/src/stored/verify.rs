@@ -65,8 +65,7 @@ mod tests {
     use super::*;
     use crate::{
         protocol::{
-            FenceScope, HashPartition, Offset, ProcessedRecordCounts, ProducerId, RecordFilter, Revision,
-            Token,
+            FenceScope, HashPartition, LeaseId, Offset, ProcessedRecordCounts, RecordFilter, Revision, Token,
         },
         stored::GoldenSamples,
     };
@@ -117,7 +116,7 @@ mod tests {
                 at_ms: 1000,
             })
             .with(&Counter(4711))
-            .with(&ids::StoredReservation { end: 300, lease: ProducerId(7) })
+            .with(&ids::StoredReservation { end: 300, lease: LeaseId(7) })
             .with(&sample_group())
             .with(&InitialBacklogCount {
                 reset_revision: Revision(9),

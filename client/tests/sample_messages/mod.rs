@@ -14,20 +14,20 @@ use sequor_client::{
         EncodedInitialConfig, Epoch, FailedCompare, FenceScope, FenceStatus, GetEndRequest, GetStatusRequest,
         GetStatusResponse, GroupLag, HashPartition, IdempotencyKey, Incarnation, Instance,
         InvalidRequestPart, KeepAliveRequest, KeepAliveResponse, KeyChange, KeyPage, KeyRange, KeyValue,
-        LastSeenLogPosition, LatencySummary, LeaderChanged, LeaseInfo, LimitedResourceKind,
+        LastSeenLogPosition, LatencySummary, LeaderChanged, LeaseId, LeaseInfo, LimitedResourceKind,
         ListFencesRequest, ListFencesResponse, ListGroupsRequest, ListGroupsResponse, ListLeasesRequest,
-        ListLeasesResponse, ListMembersRequest, ListMembersResponse, ListProducersRequest,
-        ListProducersResponse, ListTopicsRequest, ListTopicsResponse, LogBounds, LogChunk, LogPin,
-        LogPinHolder, Member, MemberChange, MemberInfo, MemberRole, MembershipError, Offset, OffsetSpan,
-        OffsetSpec, Op, OpResult, OpenProducerRequest, OpenSessionRequest, OperationPanicCount,
-        ProcessedRecordCounts, ProducerId, ProducerInfo, ProtocolFeature, RaftRole, RangeQuery, RangeRequest,
-        RangeResponse, ReadConsistency, RecordFilter, RejectedClientStats, RejectedPeer, Rejection, Request,
-        RequestMetadata, ResolveRequest, ResolveResponse, ResourceUsage, Response, RetainRequest,
-        RetainResponse, RetentionStatus, RetireRequest, RetireResponse, Revision, RevokeRequest,
-        SegmentResourceKind, Sequence, ServerHello, SessionPurpose, StateHash, StoredBatch, SubscribeRequest,
-        SubscriptionBatches, Timeline, Token, TopicChange, TopicErasure, TopicError, TopicId, TopicInfo,
-        TopicPosition, TopicRetention, TrimRequest, TrimResponse, TxnBranch, TxnRequest, TxnResponse,
-        WatchBatch, WatchRequest, WatchResponse,
+        ListLeasesResponse, ListMembersRequest, ListMembersResponse, ListProducersRequest, ListTopicsRequest,
+        ListTopicsResponse, LogBounds, LogChunk, LogPin, LogPinHolder, Member, MemberChange, MemberInfo,
+        MemberRole, MembershipError, Offset, OffsetSpan, OffsetSpec, Op, OpResult, OpenProducerRequest,
+        OpenSessionRequest, OperationPanicCount, ProcessedRecordCounts, ProducerId, ProducerInfo,
+        ProducerPage, ProtocolFeature, RaftRole, RangeQuery, RangeRequest, RangeResult, ReadConsistency,
+        RecordFilter, RejectedClientStats, RejectedPeer, Rejection, Request, RequestMetadata, ResolveRequest,
+        ResourceUsage, Response, RetainRequest, RetainResponse, RetentionStatus, RetireRequest,
+        RetireResponse, Revision, RevokeRequest, SegmentResourceKind, Sequence, SequenceOutcome, ServerHello,
+        SessionPurpose, StateHash, StoredBatch, SubscribeRequest, SubscriptionBatches, Timeline, Token,
+        TopicChange, TopicErasure, TopicError, TopicId, TopicInfo, TopicPosition, TopicRetention,
+        TransactionResult, TrimRequest, TrimResponse, TxnBranch, TxnRequest, WatchBatch, WatchQuery,
+        WatchResponse,
         batch::{BatchBuilder, Record},
     },
 };
@@ -131,7 +131,7 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
     let list_producers = ListProducersRequest { from: "migrations/db6".into(), limit: 100 };
     let history = RangeQuery::new(KeyRange::one("config/mode")).at(Revision(8)).limit(10);
     let end_at = |at| Request::GetEnd(GetEndRequest { at, topic: None });
-    let watch = WatchRequest {
+    let watch = WatchQuery {
         keys: KeyRange::prefix("config/"),
         from: Some(Revision(8)),
         snapshot: false,
@@ -261,14 +261,14 @@ fn transact() -> TxnRequest {
         Compare::Version(KeyRange::all(), CompareOp::NotEqual, 0),
         Compare::Created(key(), CompareOp::Less, Revision(7)),
         Compare::Modified(key(), CompareOp::Greater, Revision(6)),
-        Compare::Lease(key(), CompareOp::Equal, ProducerId(300)),
+        Compare::Lease(key(), CompareOp::Equal, LeaseId(300)),
         Compare::End(CompareOp::Equal, Offset(908)),
     ];
     let steps = vec![
-        Op::put("config/mode", "safe").with_previous().with_lease(ProducerId(300)),
+        Op::put("config/mode", "safe").with_previous().with_lease(LeaseId(300)),
         Op::delete(KeyRange::prefix("jobs/")),
         Op::get(RangeQuery::new(key())),
-        Op::Fence { scope: FenceScope::Prefix("jobs/".into()), lease: ProducerId(300) },
+        Op::Fence { scope: FenceScope::Prefix("jobs/".into()), lease: LeaseId(300) },
         Op::Unfence(FenceScope::Log),
         Op::add("visits", -2),
     ];
@@ -292,13 +292,13 @@ fn transact_once() -> TxnRequest {
 
 fn key_value() -> KeyValue {
     let (created, modified) = (Revision(5), Revision(7));
-    let lease = Some(ProducerId(300));
+    let lease = Some(LeaseId(300));
     KeyValue { key: "config/mode".into(), value: Some("fast".into()), created, modified, version: 2, lease }
 }
 
-fn ranged() -> RangeResponse {
+fn ranged() -> RangeResult {
     let selection = KeyPage { items: vec![key_value()], rest: Some(KeyRange::prefix("l")), count: Some(3) };
-    RangeResponse { page: selection, revision: Revision(9), end: Offset(908) }
+    RangeResult { page: selection, revision: Revision(9), end: Offset(908) }
 }
 
 fn producer() -> ProducerInfo {
@@ -341,7 +341,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         next: Some("alive/c".into()),
     };
     let scope = FenceScope::Producer("migrations/db7".into());
-    let guard = FenceStatus { scope, token: Token(7), lease: ProducerId(300), is_held: true };
+    let guard = FenceStatus { scope, token: Token(7), lease: LeaseId(300), is_held: true };
     let end = LogBounds {
         first: Offset(10),
         end: Offset(908),
@@ -435,7 +435,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         OpResult::Added { sum: 40 },
         OpResult::Unavailable,
     ];
-    let transacted = TxnResponse {
+    let transacted = TransactionResult {
         failed_compare: Some(FailedCompare { compare: 1, found: Some(key_value()) }),
         results,
         revision: Revision(9),
@@ -471,18 +471,18 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         ("appended", Response::Append(appended)),
         (
             "resolved-committed",
-            Response::Resolve(ResolveResponse::Committed {
+            Response::Resolve(SequenceOutcome::Committed {
                 offset: Some(Offset(901)),
                 epoch: Some(Epoch(3)),
             }),
         ),
-        ("resolved-aborted", Response::Resolve(ResolveResponse::Aborted)),
-        ("resolved-unwritten", Response::Resolve(ResolveResponse::Unwritten)),
+        ("resolved-aborted", Response::Resolve(SequenceOutcome::Aborted)),
+        ("resolved-unwritten", Response::Resolve(SequenceOutcome::Unwritten)),
         ("keep-alive", Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![10_000, 0] })),
         ("retirement", Response::Retire(RetireResponse { next: Sequence(520) })),
         (
             "producers",
-            Response::ListProducers(ListProducersResponse {
+            Response::ListProducers(ProducerPage {
                 producers: vec![producer()],
                 next: Some("migrations/db8".into()),
             }),
@@ -594,7 +594,7 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
         ("too-many-aborts", Rejection::TooManyAborts { limit: 65_536 }),
         ("log-unreadable", Rejection::LogUnreadable { at: Offset(900) }),
         ("duplicate-key", Rejection::DuplicateKey { key: "config/mode".into() }),
-        ("no-such-lease", Rejection::NoSuchLease { lease: ProducerId(300) }),
+        ("no-such-lease", Rejection::NoSuchLease { lease: LeaseId(300) }),
         (
             "fencing-token-required",
             Rejection::FencingTokenRequired {
@@ -652,7 +652,10 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
                 offset: Offset(7),
             },
         ),
-        ("lease-exists", Rejection::LeaseExists { lease: OpenSessionRequest::CLIENT_CHOSEN_IDS.start }),
+        (
+            "lease-exists",
+            Rejection::LeaseExists { lease: OpenSessionRequest::CLIENT_CHOSEN_IDS.start.into() },
+        ),
         ("internal", Rejection::Internal { operation: "Transact".into() }),
         ("topic", TopicError::Deleted.for_topic("orders")),
         ("topic-in-use", Rejection::TopicInUse { group: "billing".into(), topic: "orders".into() }),

@@ -71,6 +71,7 @@ pub struct ContextFileBroker {
 
 /// An error while locating or loading a context file.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum ContextFileError {
     /// No context file was found.
     #[error("{}", not_found_message(*.is_explicit, .tried))]

@@ -11,7 +11,7 @@ use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot};
 use sequor_client::{
     AppendError, Lock, Op, Producer, Record, Transaction,
     protocol::{
-        Revision, TxnResponse,
+        Revision, TransactionResult,
         batch::HEADER_BYTES,
         limits::{HEADERS_MAX, KEY_BYTES_MAX, KV_BYTES_MAX, TRANSACTION_BATCHES_MAX},
         stored_batch::TOPIC_PREFIX_BYTES,
@@ -60,7 +60,7 @@ pub(super) struct CaptureWriter<'a> {
     /// new batch.
     topic_changes: usize,
     last_topic: Option<Arc<str>>,
-    in_flight: Option<JoinHandle<Result<TxnResponse, AppendError>>>,
+    in_flight: Option<JoinHandle<Result<TransactionResult, AppendError>>>,
 }
 
 /// Returns an upper bound for the encoded size of a record, in bytes. A record with a topic may start a batch.
@@ -239,7 +239,7 @@ impl<'a> CaptureWriter<'a> {
         // Poison the revision, so that no later transaction commits unless this one is known to have committed.
         self.revision = Revision(u64::MAX);
         match done.map_err(cannot("write to the log"))? {
-            Ok(TxnResponse { failed_compare: None, revision, .. }) => {
+            Ok(TransactionResult { failed_compare: None, revision, .. }) => {
                 (self.revision, self.durable_lsn) = (revision, self.sent_lsn);
             }
             Ok(_) | Err(AppendError::Fenced { .. }) => {

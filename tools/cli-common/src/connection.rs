@@ -105,7 +105,7 @@ impl HasExitCode for ConnectError {
                 CliExitCode::Unreachable
             }
             Self::InvalidTimeout(_) => CliExitCode::Usage,
-            Self::Tls(_) | Self::NoBroker | Self::Socket(_) => CliExitCode::Error,
+            _ => CliExitCode::Error,
         }
     }
 }
@@ -118,7 +118,7 @@ impl HasExitCode for OpenProducerError {
             Self::Failed(OpenProducerFailure::TimedOut { .. }) | Self::TimedOut { .. } => {
                 CliExitCode::Unreachable
             }
-            Self::Closed => CliExitCode::Error,
+            _ => CliExitCode::Error,
         }
     }
 }
@@ -132,10 +132,7 @@ impl HasExitCode for AppendError {
             Self::Failed(NotAppliedError::TimedOut { .. }) | Self::TimedOut { .. } | Self::Unknown { .. } => {
                 CliExitCode::Unreachable
             }
-            Self::Failed(NotAppliedError::EarlierBatchFailed | NotAppliedError::NoSuchBroker { .. })
-            | Self::BatchTooLarge { .. }
-            | Self::Broken => CliExitCode::Error,
-            Self::Record(_) | Self::Empty | Self::AlreadyClosed | Self::Closed => CliExitCode::Error,
+            _ => CliExitCode::Error,
         }
     }
 }
@@ -145,7 +142,7 @@ impl HasExitCode for CallError {
         match self {
             Self::Rejected(rejection) => rejection_exit_code(rejection),
             Self::TimedOut { .. } | Self::Unknown { .. } | Self::Contended => CliExitCode::Unreachable,
-            Self::NoSuchBroker { .. } | Self::TooManySubscriptions(_) | Self::Closed => CliExitCode::Error,
+            _ => CliExitCode::Error,
         }
     }
 }
@@ -158,6 +155,7 @@ impl HasExitCode for KvError {
             Self::Write(error) => error.exit_code(),
             Self::EmptyPrefix => CliExitCode::Usage,
             Self::NoSuchKey { .. } | Self::Unreadable { .. } | Self::Decode(_) => CliExitCode::Precondition,
+            _ => CliExitCode::Error,
         }
     }
 }
@@ -166,11 +164,7 @@ impl HasExitCode for TailError {
     fn exit_code(&self) -> CliExitCode {
         match self {
             Self::Failed(SubscriptionFailure::Rejected(rejection)) => rejection_exit_code(rejection),
-            Self::Failed(
-                SubscriptionFailure::Unreadable { .. } | SubscriptionFailure::UnexpectedOffset { .. },
-            )
-            | Self::TooManySubscriptions(_)
-            | Self::Closed => CliExitCode::Error,
+            _ => CliExitCode::Error,
         }
     }
 }

@@ -17,6 +17,7 @@ impl HasExitCode for AclError {
             | Self::ConflictingQuotas(..) => CliExitCode::Usage,
             Self::NoSuchRule { .. } => CliExitCode::Precondition,
             Self::Kv(error) => error.exit_code(),
+            _ => CliExitCode::Error,
         }
     }
 }
@@ -37,16 +38,7 @@ impl HasExitCode for ConsumerError {
             Self::Call(error) => error.exit_code(),
             Self::Tail(error) => error.exit_code(),
             Self::Write(error) => error.exit_code(),
-            Self::AlreadyCommitted(_)
-            | Self::NotDelivered(_)
-            | Self::Skipped(_)
-            | Self::NoProgress
-            | Self::SplitTransaction(_)
-            | Self::TransactionTooLarge { .. }
-            | Self::Task(_)
-            | Self::TooLarge { .. }
-            | Self::Record(_)
-            | Self::Trimmed { .. } => CliExitCode::Error,
+            _ => CliExitCode::Error,
         }
     }
 }
@@ -78,13 +70,13 @@ impl HasExitCode for IdAllocationError {
     fn exit_code(&self) -> CliExitCode {
         match self {
             Self::NotReserved | Self::Exhausted { .. } => CliExitCode::Precondition,
-            Self::AllocatedTwice { .. } | Self::CorruptCounter { .. } => CliExitCode::Error,
             Self::InvalidName
             | Self::InvalidCount { .. }
             | Self::InvalidTtl { .. }
             | Self::InvalidReservation => CliExitCode::Usage,
             Self::Call(error) => error.exit_code(),
             Self::Kv(error) => error.exit_code(),
+            _ => CliExitCode::Error,
         }
     }
 }
@@ -147,6 +139,7 @@ impl HasExitCode for LockError {
             Self::Call(error) => error.exit_code(),
             Self::Kv(error) => error.exit_code(),
             Self::Watch(error) => error.exit_code(),
+            _ => CliExitCode::Error,
         }
     }
 }
@@ -168,7 +161,7 @@ impl HasExitCode for BackupError {
     fn exit_code(&self) -> CliExitCode {
         match self {
             Self::Call(error) => error.exit_code(),
-            Self::SourceUnavailable | Self::LogTrimmed { .. } => CliExitCode::Error,
+            _ => CliExitCode::Error,
         }
     }
 }

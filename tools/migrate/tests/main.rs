@@ -6,6 +6,7 @@
 
 mod blocking_commands;
 mod copied_and_aliased_databases;
+mod interrupted_runners;
 mod mariadb;
 
 use std::{
@@ -693,127 +694,6 @@ fn slow(database: &str, seconds: f64) -> String {
         "mariadb" => format!("SELECT SLEEP({seconds});"),
         _ => format!("SELECT pg_sleep({seconds});"),
     }
-}
-
-#[test]
-fn killed_runner_needs_no_manual_recovery() {
-    let all = TestEnv::new(&[]).database_names();
-    for database in all {
-        let env = TestEnv::new(&[FIRST]);
-        ok(&mut env.up(&database));
-        for round in 0..rounds(4) {
-            let name = format!("{:04}_round.sql", round + 2);
-            let slow = slow(&database, 0.4);
-            let script =
-                format!("INSERT INTO notes VALUES ('{round}'); {slow} INSERT INTO notes VALUES ('{round}');");
-            env.write(&name, &script);
-            let mut first = env.up(&database).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-            // The kill times range from before the runner connects to after it commits.
-            std::thread::sleep(std::time::Duration::from_millis(round * 211 % 900));
-            first.kill().unwrap();
-            first.wait().unwrap();
-            ok(&mut env.up(&database));
-            let count = format!("SELECT count(*) FROM notes WHERE note = '{round}';");
-            assert_eq!(env.query(&database, &count), "2", "round {round} in {database}");
-        }
-        env.shutdown();
-    }
-}
-
-#[test]
-fn migrations_work_behind_a_transaction_pooler() {
-    let Some(env) = TestEnv::with_postgres(&[FIRST, SECOND]) else { return };
-    let Some(_pooler) = Pooler::start(&env.databases) else { return };
-    let start = || env.up("pooled").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let runners: Vec<Child> = (0..10).map(|_| start()).collect();
-    runners.into_iter().for_each(expect_success);
-    assert_eq!(env.query("postgres", "SELECT count(*) FROM notes;"), "2");
-    for round in 0..rounds(3) {
-        let script = format!(
-            "INSERT INTO notes VALUES ('{round}'); SELECT pg_sleep(0.3); INSERT INTO notes VALUES ('{round}');"
-        );
-        env.write(&format!("{:04}_round.sql", round + 3), &script);
-        let mut first = start();
-        std::thread::sleep(std::time::Duration::from_millis(round * 211 % 900));
-        first.kill().unwrap();
-        first.wait().unwrap();
-        ok(&mut env.up("pooled"));
-        let count = format!("SELECT count(*) FROM notes WHERE note = '{round}';");
-        assert_eq!(env.query("postgres", &count), "2", "round {round}");
-    }
-    env.shutdown();
-}
-
-#[test]
-fn a_frozen_runner_commits_nothing_when_it_wakes_up() {
-    let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
-    let database = "postgres";
-    ok(&mut env.up(database));
-    env.write(
-        "0002_slow.sql",
-        "INSERT INTO notes VALUES ('slow'); SELECT pg_sleep(1); INSERT INTO notes VALUES ('slow');",
-    );
-    let frozen = env.up(database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let query = "SELECT 1 FROM pg_stat_activity WHERE query LIKE '%pg_sleep%' AND pid <> pg_backend_pid();";
-    wait_for("the script to run", || (env.query(database, query) == "1").then_some(()));
-    let signal = |signal| kill_process(Pid::from_child(&frozen), signal).unwrap();
-    signal(Signal::STOP);
-    let output_text = ok(&mut env.up(database));
-    assert!(output_text.starts_with("0002_slow"), "{output_text}");
-    signal(Signal::CONT);
-    let output = frozen.wait_with_output().unwrap();
-    assert!(!output.status.success(), "{}", combined_output(&output));
-    assert_eq!(env.query(database, "SELECT count(*) FROM notes WHERE note = 'slow';"), "2");
-    env.shutdown();
-}
-
-#[test]
-fn interrupted_index_build_completes_without_manual_recovery() {
-    let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
-    let database = "postgres";
-    ok(&mut env.up(database));
-    env.write(
-        "0002_index.sql",
-        "CREATE INDEX CONCURRENTLY by_note ON notes (note); INSERT INTO notes VALUES ('indexed');",
-    );
-    // A concurrent index build waits for earlier writers.
-    let mut reader = env.hold_transaction("INSERT INTO notes VALUES ('held')");
-    let index_exists = "SELECT count(*) FROM pg_class WHERE relname = 'by_note';";
-    let mut first = env.up(database).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    wait_for("the index build to start", || (env.query(database, index_exists) == "1").then_some(()));
-    first.kill().unwrap();
-    first.wait().unwrap();
-    // The database continues the index build, and the next migration runner waits for it to finish.
-    let second = env.up(database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    drop(reader.stdin.take());
-    reader.wait().unwrap();
-    expect_success(second);
-    let valid = "SELECT indisvalid FROM pg_index WHERE indexrelid = 'by_note'::regclass;";
-    assert_eq!(env.query(database, valid), "t");
-    assert_eq!(env.query(database, "SELECT count(*) FROM notes WHERE note = 'indexed';"), "1");
-    env.shutdown();
-}
-
-#[test]
-fn script_is_retried_after_a_lock_timeout() {
-    let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
-    let database = "postgres";
-    ok(&mut env.up(database));
-    env.write("0002_new.sql", "INSERT INTO notes VALUES ('new'); ALTER TABLE notes ADD COLUMN a int;");
-    let mut reader = env.hold_transaction("SELECT * FROM notes");
-    let mut up = env.up(database).stderr(Stdio::piped()).spawn().unwrap();
-    let output_text = BufReader::new(up.stderr.take().unwrap()).lines().map(Result::unwrap);
-    let output_text = output_text.take_while(|line| !line.contains("Retrying for up to")).collect::<Vec<_>>();
-    assert_eq!(
-        env.query(database, "SELECT count(*) FROM notes;"),
-        "1",
-        "readers are not blocked: {output_text:?}"
-    );
-    drop(reader.stdin.take());
-    reader.wait().unwrap();
-    assert!(up.wait().unwrap().success());
-    assert_eq!(env.query(database, "SELECT count(*) FROM notes WHERE a IS NULL;"), "2");
-    env.shutdown();
 }
 
 #[test]

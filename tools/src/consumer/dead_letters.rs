@@ -88,7 +88,7 @@ pub(super) async fn run(client: &Client, args: DeadLettersArgs) -> Result<(), Cl
             let is_wanted = |dead_letter: &&DeadLetter| {
                 offsets.is_empty() || offsets.contains(&dead_letter.record.offset.0)
             };
-            for DeadLetter { record, reason, at_ms, is_retry_pending: is_retried } in
+            for DeadLetter { record, reason, at_ms, is_retry_pending: is_retried, .. } in
                 page.iter().filter(is_wanted)
             {
                 if retry {

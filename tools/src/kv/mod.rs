@@ -29,8 +29,8 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     CasResult, Client, Compare, KeyRange, KeyValue, Kv, KvError, Op, RangeQuery, Transaction, WatchEvent,
-    WatchRequest,
-    protocol::{OpResult, ProducerId, Revision},
+    WatchQuery,
+    protocol::{LeaseId, OpResult, Revision},
 };
 use serde::Serialize;
 use tokio::time::timeout;
@@ -56,7 +56,7 @@ enum PreparedCommand {
     Add(Bytes, i64, LineFormat),
     Delete(KeyRange, LineFormat),
     History(Bytes, OutputFormat),
-    Watch(WatchRequest, Option<u64>, LineFormat),
+    Watch(WatchQuery, Option<u64>, LineFormat),
     Compact(Revision),
     Retain(Option<Duration>),
     Txn(TxnScript, LineFormat),
@@ -144,7 +144,7 @@ impl KvCommand {
             Self::Watch { keys, from, snapshot, previous, count, output } => {
                 let (keys, from) = (keys.select()?, from.map(Revision));
                 PreparedCommand::Watch(
-                    WatchRequest { keys, from, snapshot, previous, replay_from_log: false },
+                    WatchQuery { keys, from, snapshot, previous, replay_from_log: false },
                     count,
                     output,
                 )
@@ -378,7 +378,7 @@ async fn write_key(
         }
         KeyWrite::Put(key, value, ExpiryArgs { lease, .. }) => {
             let put = Op::put(key, value);
-            let put = lease.map_or(put.clone(), |lease| put.with_lease(ProducerId(lease)));
+            let put = lease.map_or(put.clone(), |lease| put.with_lease(LeaseId(lease)));
             let done = kv.transact(Transaction::new().then(put)).await;
             done.map(|done| CasResult::Written { revision: done.revision })
         }
@@ -477,7 +477,7 @@ async fn transact(
 
 async fn watch_keys(
     kv: &Kv,
-    watch: WatchRequest,
+    watch: WatchQuery,
     count: Option<u64>,
     line_format: LineFormat,
     output: &mut BufferedStdout,

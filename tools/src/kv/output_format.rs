@@ -13,7 +13,7 @@ use bytes::Bytes;
 use sequor_cli_common::{record_json::RecordJsonFields, terminal::sanitize::sanitize};
 use sequor_client::{
     KeyValue, WatchEvent,
-    protocol::{KeyChange, OpResult, Revision, TxnResponse},
+    protocol::{KeyChange, OpResult, Revision, TransactionResult},
 };
 use serde::Serialize;
 
@@ -165,7 +165,7 @@ enum OpResultJson<'a> {
 }
 
 impl<'a> TxnResultJson<'a> {
-    pub(super) fn new(done: &'a TxnResponse) -> Self {
+    pub(super) fn new(done: &'a TransactionResult) -> Self {
         let response = |result: &'a OpResult| match result {
             OpResult::Put { .. } => OpResultJson::Put { put: true },
             OpResult::Deleted { count, .. } => OpResultJson::Deleted { deleted: *count },

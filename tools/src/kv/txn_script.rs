@@ -6,7 +6,7 @@ use std::str;
 
 use sequor_client::{
     Compare, CompareOp, KeyRange, Op, RangeQuery, Record, Transaction,
-    protocol::{Offset, ProducerId, Revision},
+    protocol::{LeaseId, Offset, Revision},
 };
 use serde::Deserialize;
 
@@ -233,7 +233,7 @@ fn parse_condition(words: &[String]) -> Option<Compare> {
         ("version", Some(keys)) => Compare::Version(keys, relation, number),
         ("modified", Some(keys)) => Compare::Modified(keys, relation, Revision(number)),
         ("created", Some(keys)) => Compare::Created(keys, relation, Revision(number)),
-        ("lease", Some(keys)) => Compare::Lease(keys, relation, ProducerId(number)),
+        ("lease", Some(keys)) => Compare::Lease(keys, relation, LeaseId(number)),
         ("end", None) => Compare::End(relation, Offset(number)),
         _ => return None,
     })
@@ -249,7 +249,7 @@ fn parse_op(words: &[String]) -> Option<Op> {
     if let ("put", [key, value, flag, lease]) = (&name[..], rest)
         && flag == "--lease"
     {
-        return Some(Op::put(key.clone(), value.clone()).with_lease(ProducerId(lease.parse().ok()?)));
+        return Some(Op::put(key.clone(), value.clone()).with_lease(LeaseId(lease.parse().ok()?)));
     }
     if let ("put", [key, value, flag]) = (&name[..], rest)
         && flag == "--keep-lease"
@@ -275,7 +275,7 @@ fn parse_keys(words: &[String]) -> Option<(KeyRange, &[String])> {
 
 #[cfg(test)]
 mod tests {
-    use sequor_client::protocol::{Epoch, Sequence, TxnRequest};
+    use sequor_client::protocol::{Epoch, ProducerId, Sequence, TxnRequest};
 
     use super::*;
 

@@ -137,5 +137,5 @@ impl BenchCluster {
 /// # Errors
 /// Fails if the request timeout in the environment is invalid.
 pub fn client_config(config: Config, global: &GlobalArgs) -> Result<Config, CliError> {
-    Ok(Config { request_timeout: global.request_timeout.get()?, in_flight_bytes: IN_FLIGHT_BYTES, ..config })
+    Ok(config.with_request_timeout(global.request_timeout.get()?).with_in_flight_bytes(IN_FLIGHT_BYTES))
 }

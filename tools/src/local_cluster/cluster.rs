@@ -313,7 +313,7 @@ pub async fn connect(cluster: &mut LocalCluster, config: &Config) -> Result<Clie
             sleep(POLL_INTERVAL).await;
         }
     };
-    let waiting_config = Config { unreachable_timeout: config.request_timeout, ..config.clone() };
+    let waiting_config = config.clone().with_unreachable_timeout(config.request_timeout);
     tokio::select! {
         biased;
         error = ended => Err(error),

@@ -163,7 +163,7 @@ async fn keep_alive(client: &Client, session: ProducerId, once: bool) -> Result<
         };
         let ttl_ms = alive.ttls_ms.first().copied().unwrap_or_default();
         if ttl_ms == 0 {
-            return Err(CallError::Rejected(Rejection::NoSuchLease { lease: session }).into());
+            return Err(CallError::Rejected(Rejection::NoSuchLease { lease: session.into() }).into());
         }
         if once {
             return Ok(());
@@ -202,7 +202,7 @@ async fn revoke(client: &Client, leases: Vec<ProducerId>) -> Result<(), CliError
             ended.expect("a revocation does not panic")?;
         }
         let client = client.clone();
-        revocations.spawn(async move { client.revoke(lease).await });
+        revocations.spawn(async move { client.revoke(lease.into()).await });
     }
     while let Some(ended) = revocations.join_next().await {
         ended.expect("a revocation does not panic")?;

@@ -338,7 +338,7 @@ struct RejectedWriteJson {
 
 impl<'a> LockEntryJson<'a> {
     fn new(entry: &'a LockQueueEntry) -> Self {
-        let LockQueueEntry { lease, value, token, since } = entry;
+        let LockQueueEntry { lease, value, token, since, .. } = entry;
         let value = String::from_utf8_lossy(value);
         Self {
             value,
@@ -390,7 +390,7 @@ async fn show(client: &Client, name: &str, format: OutputFormat) -> Result<(), C
         let (lease, since) = (entry.lease.to_string(), entry.since.to_string());
         table.row(style, [lease, token, since, owner, own.join(", ")]);
     }
-    for StaleLockHolder { entry, scope, at_ms } in &superseded {
+    for StaleLockHolder { entry, scope, at_ms, .. } in &superseded {
         let scope = format_scope(scope);
         if format == OutputFormat::Json {
             output.push_json(&LockEntryJson {

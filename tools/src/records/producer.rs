@@ -15,7 +15,7 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     CallError, Client,
-    protocol::{self, AnnotateRequest, Rejection, ResolveResponse, Sequence},
+    protocol::{self, AnnotateRequest, Rejection, Sequence, SequenceOutcome},
 };
 use serde::Serialize;
 
@@ -378,18 +378,18 @@ async fn resolve(
     let known = find_producer(client, name).await?;
     let resolved = client.resolve(known.id, known.epoch, sequence, abort).await?;
     let (outcome, offset, epoch) = match resolved {
-        ResolveResponse::Committed { offset, epoch } => {
+        SequenceOutcome::Committed { offset, epoch } => {
             ("committed", offset.map(|offset| offset.0), epoch.map(|epoch| epoch.0))
         }
-        ResolveResponse::Aborted => ("aborted", None, None),
-        ResolveResponse::Unwritten => ("unwritten", None, None),
+        SequenceOutcome::Aborted => ("aborted", None, None),
+        SequenceOutcome::Unwritten => ("unwritten", None, None),
     };
     buffered_stdout::print(&match format {
         OutputFormat::Json => json(&ResolveJson { sequence: sequence.0, outcome, offset, epoch }),
         OutputFormat::Table => {
             let meaning = match (resolved, offset, epoch) {
-                (ResolveResponse::Unwritten, ..) => ": not written yet, but it still can be".to_owned(),
-                (ResolveResponse::Aborted, ..) => ": it can never be written".to_owned(),
+                (SequenceOutcome::Unwritten, ..) => ": not written yet, but it still can be".to_owned(),
+                (SequenceOutcome::Aborted, ..) => ": it can never be written".to_owned(),
                 (_, Some(offset), Some(epoch)) => format!(" at offset {offset} by epoch {epoch}"),
                 (_, Some(offset), None) => format!(" at offset {offset}"),
                 (_, None, _) => ", but its offset is no longer known".to_owned(),

@@ -83,7 +83,7 @@ impl UnprocessedArgs {
 
     /// Prints which records a trim has kept for consumer groups, and returns the new first offset.
     pub(super) fn report(&self, trimmed: Result<TrimResult, ConsumerError>) -> Result<Offset, CliError> {
-        let TrimResult { first, unprocessed } = trimmed.map_err(trim_failure)?;
+        let TrimResult { first, unprocessed, .. } = trimmed.map_err(trim_failure)?;
         if self.keep_unread {
             unprocessed.iter().for_each(|kept| notice(&describe_retained(kept)));
         }

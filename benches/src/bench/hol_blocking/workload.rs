@@ -20,7 +20,7 @@ use sequor_cli::local_cluster::{
 };
 use sequor_cli_common::{cluster_status, exit_codes::CliError, free_ports::free_addresses};
 use sequor_client::{
-    Client, Config, KeyRange, Op, RangeQuery, Transaction, WatchEvent, WatchRequest,
+    Client, Config, KeyRange, Op, RangeQuery, Transaction, WatchEvent, WatchQuery,
     protocol::{AclRule, BrokerId, Offset, QuotaKind},
 };
 use tokio::{
@@ -99,7 +99,7 @@ impl TestCluster {
         cluster.launch_all()?;
         let limit = Duration::from_secs(args.seconds);
         let request_timeout = limit.min(*Config::REQUEST_TIMEOUT_RANGE.end());
-        let config = Config { request_timeout, ..Config::load(cluster.context())? };
+        let config = Config::load(cluster.context())?.with_request_timeout(request_timeout);
         let client = connect(&mut cluster, &config).await?;
         let leader = wait_for_leader(&mut cluster, &client, &config).await?;
         Ok(Self { cluster, config, client, leader, completed: ThroughputCounter::default(), timeout: limit })
@@ -293,7 +293,7 @@ async fn watch(test_cluster: &TestCluster, watchers: u64, values: u64, size: usi
             tasks.spawn(async move {
                 let permit = handshakes.acquire_owned().await.expect("the semaphore is never closed");
                 let client = Client::connect(&config).await?;
-                let mut watcher = client.kv().watch(WatchRequest::new(KeyRange::prefix("big/"))).await?;
+                let mut watcher = client.kv().watch(WatchQuery::new(KeyRange::prefix("big/"))).await?;
                 drop(permit);
                 barrier.wait().await;
                 let mut seen = 0;
@@ -398,7 +398,7 @@ fn quota_client_name(number: u64) -> String {
 async fn exceed_quotas(config: Config, completed: ThroughputCounter) -> Result<(), CliError> {
     let mut clients = JoinSet::new();
     for number in 0..QUOTA_CLIENTS {
-        let config = Config { impersonates: Some(quota_client_name(number)), ..config.clone() };
+        let config = config.clone().impersonating(quota_client_name(number));
         clients.spawn(async move { Ok::<_, CliError>((number, Client::connect(&config).await?)) });
     }
     let mut senders = JoinSet::new();

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use sequor_client::{Client, Config, KeyRange, Kv, KvError, RangeQuery, WatchEvent, WatchRequest};
+use sequor_client::{Client, Config, KeyRange, Kv, KvError, RangeQuery, WatchEvent, WatchQuery};
 use sequor_sim::consistency_check::{
     HistoryEvent, KEYS_PREFIX, KvHistoryEvent, KvHistoryRequest, to_key_value_pair,
 };
@@ -84,7 +84,7 @@ pub(super) async fn watch(config: Config, shared: Arc<WorkloadState>) {
         };
         let watcher = shared.recorder.next_id();
         record(KvHistoryEvent::WatchStarted { watcher, from: None });
-        let keys = WatchRequest::new(KeyRange::prefix(KEYS_PREFIX)).with_snapshot();
+        let keys = WatchQuery::new(KeyRange::prefix(KEYS_PREFIX)).with_snapshot();
         if let Ok(mut watching) = client.kv().watch(keys).await {
             while !shared.limiter.is_stopped() {
                 match timeout(POLL_INTERVAL, watching.recv()).await {

@@ -66,10 +66,10 @@ pub(super) async fn read(
 fn as_violation(result: TailError) -> Option<SubscriptionFailure> {
     let TailError::Failed(failure) = result else { return None };
     let violates = match &failure {
-        SubscriptionFailure::Unreadable { .. } | SubscriptionFailure::UnexpectedOffset { .. } => true,
         // `OffsetOutOfRange` is a violation: the reader has already received the earlier records, so they are
         // committed, and the responding broker has confirmed that it is the leader.
         SubscriptionFailure::Rejected(rejection) => matches!(rejection, Rejection::OffsetOutOfRange { .. }),
+        _ => true,
     };
     violates.then_some(failure)
 }

@@ -28,7 +28,7 @@ use sequor_cli_common::exit_codes::{CliError, CliExitCode};
 use sequor_client::{
     AckFuture, AppendAck, AppendError, Client, Config, Producer,
     core::NotAppliedError,
-    protocol::{Epoch, ProducerId, Rejection, ResolveResponse, Sequence},
+    protocol::{Epoch, ProducerId, Rejection, Sequence, SequenceOutcome},
 };
 use sequor_sim::consistency_check::{HistoryEvent, OffsetRange};
 use tokio::{
@@ -368,14 +368,14 @@ impl WorkloadState {
         let (inquiry_id, producer) = (self.recorder.next_id(), producer.to_owned());
         self.recorder.record(&HistoryEvent::SequenceQuery { id: inquiry_id, producer: producer.clone() });
         match client.resolve(id, epoch, Sequence(sequence), abort).await {
-            Ok(ResolveResponse::Aborted) => {
+            Ok(SequenceOutcome::Aborted) => {
                 self.recorder.record(&HistoryEvent::Aborted { producer, sequence });
             }
-            Ok(ResolveResponse::Committed { offset, epoch }) => {
+            Ok(SequenceOutcome::Committed { offset, epoch }) => {
                 let (offset, epoch) = (offset.map(|offset| offset.0), epoch.map(|epoch| epoch.0));
                 self.recorder.record(&HistoryEvent::Committed { producer, sequence, offset, epoch });
             }
-            Ok(ResolveResponse::Unwritten) => {
+            Ok(SequenceOutcome::Unwritten) => {
                 self.recorder.record(&HistoryEvent::SequenceUnused { id: inquiry_id, sequence });
             }
             Err(_) => {}
@@ -504,11 +504,8 @@ fn classify_error(range: BatchRange, error: &AppendError) -> (HistoryEvent, Batc
         | AppendError::BatchTooLarge { .. } => {
             (HistoryEvent::Rejected { id, reason }, BatchOutcome::ProducerFailed)
         }
-        // The error gives the outcome of only some of the batch's sequence numbers.
-        AppendError::AlreadyCommitted { .. }
-        | AppendError::PartlyWritten { .. }
-        | AppendError::Unknown { .. }
-        | AppendError::Closed => (HistoryEvent::Unknown { id, reason }, BatchOutcome::ProducerFailed),
+        // The error gives the outcome of at most some of the batch's sequence numbers.
+        _ => (HistoryEvent::Unknown { id, reason }, BatchOutcome::ProducerFailed),
     }
 }
 

@@ -63,7 +63,7 @@ impl TransactionGenerator<'_, '_> {
     }
 
     fn puts(&mut self) -> Vec<Op> {
-        let (keys, lease) = (self.write_keys, self.lease.filter(|_| self.source.one_in(2)));
+        let (keys, lease) = (self.write_keys, self.lease.map(Into::into).filter(|_| self.source.one_in(2)));
         let first = if self.source.one_in(2) { self.source.size(30_000) } else { 0 };
         let value_bytes = if self.source.one_in(2) { self.source.size(self.bytes_max) } else { 1 };
         let (value, previous) = (Bytes::from(vec![b'v'; value_bytes]), self.source.one_in(8));
@@ -96,7 +96,7 @@ impl TransactionGenerator<'_, '_> {
     }
 
     fn fences(&mut self) -> Vec<Op> {
-        let (keys, lease) = (self.write_keys, self.lease.filter(|_| !self.source.one_in(3)));
+        let (keys, lease) = (self.write_keys, self.lease.map(Into::into).filter(|_| !self.source.one_in(3)));
         let first = self.source.size(30_000);
         let mut ops = self.repeat(FENCES_MAX, |number| {
             let scope = FenceScope::Prefix(keys.key(first + number));

@@ -15,8 +15,9 @@ use sequor_client::core::{
     TargetBroker, Transaction,
 };
 use sequor_protocol::{
-    FenceScope, KeyChange, KeyRange, Offset, OpResult, ProducerId, RangeQuery, RangeRequest, RangeResponse,
-    Response, RetainRequest, Revision, Sequence, Token, TrimRequest, TxnResponse, WatchBatch, WatchRequest,
+    FenceScope, KeyChange, KeyRange, Offset, OpResult, ProducerId, RangeQuery, RangeRequest, RangeResult,
+    Response, RetainRequest, Revision, Sequence, Token, TransactionResult, TrimRequest, WatchBatch,
+    WatchQuery,
 };
 
 use super::{
@@ -235,7 +236,7 @@ impl SimClient {
         if let Some((subscription, _)) = self.kv_workload.watch.take() {
             self.core.unsubscribe(subscription);
         }
-        let watch = WatchRequest::new(KeyRange::prefix(KEYS_PREFIX));
+        let watch = WatchQuery::new(KeyRange::prefix(KEYS_PREFIX));
         let watch = from.map_or(watch.clone().with_snapshot(), |from| watch.since(Revision(from)));
         let (subscription, watcher) = (self.core.watch(self.time(now), watch), recorder.next_id());
         self.kv_workload.watch = Some((subscription, watcher));
@@ -425,7 +426,7 @@ impl SimClient {
     fn on_txn_response(
         &mut self,
         PendingRequest { id, request, record }: &PendingRequest,
-        transacted: &TxnResponse,
+        transacted: &TransactionResult,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
         let (done, revision) = (transacted.failed_compare.is_none(), transacted.revision.0);
@@ -466,7 +467,7 @@ impl SimClient {
     fn on_range_response(
         &mut self,
         pending: &PendingRequest,
-        response: &RangeResponse,
+        response: &RangeResult,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
         self.kv_workload.observe_revision(response.revision.0);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use sequor_client::core::{CallId, ClientCoreEvent};
-use sequor_protocol::{ResolveResponse, Response, Sequence};
+use sequor_protocol::{Response, Sequence, SequenceOutcome};
 
 use super::history_recorder::HistoryRecorder;
 use crate::{checks::invariants::InvariantViolation, consistency_check::HistoryEvent};
@@ -66,12 +66,12 @@ impl PendingQueries {
                     return Ok(());
                 };
                 recorder.record(&match resolved {
-                    ResolveResponse::Committed { offset, epoch } => {
+                    SequenceOutcome::Committed { offset, epoch } => {
                         let (offset, epoch) = (offset.map(|offset| offset.0), epoch.map(|epoch| epoch.0));
                         HistoryEvent::Committed { producer, sequence, offset, epoch }
                     }
-                    ResolveResponse::Aborted => HistoryEvent::Aborted { producer, sequence },
-                    ResolveResponse::Unwritten => HistoryEvent::SequenceUnused { id, sequence },
+                    SequenceOutcome::Aborted => HistoryEvent::Aborted { producer, sequence },
+                    SequenceOutcome::Unwritten => HistoryEvent::SequenceUnused { id, sequence },
                 })
             }
             ClientCoreEvent::CallUnknown { call, .. } | ClientCoreEvent::CallFailed { call, .. } => {

@@ -86,7 +86,7 @@ impl SimClient {
         // they reject all writes to it.
         let scope = FenceScope::Prefix(SOMETIMES_FENCED_KEY.into());
         let fence_op = if request.lease.is_some() && chance(&mut self.random, 300) {
-            Some(Op::Fence { scope, lease: session })
+            Some(Op::Fence { scope, lease: session.into() })
         } else {
             chance(&mut self.random, 20).then_some(Op::Unfence(scope))
         };
@@ -106,7 +106,8 @@ impl SimClient {
             }
             LockState::Leasing(_) => None,
             LockState::Leased(_, lease) => {
-                let fence_op = Some(Op::Fence { scope: FenceScope::Prefix(FENCED_KEY.into()), lease });
+                let fence_op =
+                    Some(Op::Fence { scope: FenceScope::Prefix(FENCED_KEY.into()), lease: lease.into() });
                 Some(TxnPlan { request: KvHistoryRequest::lock(id, lease.0), fence_op, has_record: false })
             }
             LockState::Locked(key, lease) => {

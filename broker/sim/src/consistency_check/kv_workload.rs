@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use sequor_client::Transaction;
 use sequor_protocol::{
-    Compare, CompareOp, KeyRange, KeyValue, Op, OpResult, ProducerId, RangeQuery, RangeResponse, TxnResponse,
+    Compare, CompareOp, KeyRange, KeyValue, LeaseId, Op, OpResult, RangeQuery, RangeResult, TransactionResult,
 };
 
 use super::{KeyValuePair, KvHistoryEvent, KvHistoryRequest};
@@ -66,7 +66,7 @@ impl KvHistoryRequest {
         }
         let put = |key: &String, value: &String| {
             let put = Op::put(key.clone(), value.clone());
-            self.lease.map_or(put.clone(), |lease| put.with_lease(ProducerId(lease)))
+            self.lease.map_or(put.clone(), |lease| put.with_lease(LeaseId(lease)))
         };
         for (key, value) in &self.write {
             transaction = transaction.then(match value {
@@ -81,7 +81,7 @@ impl KvHistoryRequest {
 impl KvHistoryEvent {
     /// Returns the event for the response to a transaction.
     #[must_use]
-    pub fn from_txn_response(id: u64, transacted: &TxnResponse) -> Self {
+    pub fn from_txn_response(id: u64, transacted: &TransactionResult) -> Self {
         let read = transacted.results.iter().filter_map(|result| match result {
             OpResult::Get(selection) => {
                 Some(selection.items.first().and_then(|item| to_key_value_pair(item).1))
@@ -99,7 +99,7 @@ impl KvHistoryEvent {
 
     /// Returns the event for the response to [`KvHistoryRequest::read_all`].
     #[must_use]
-    pub fn from_range_response(id: u64, at: Option<u64>, response: &RangeResponse) -> Self {
+    pub fn from_range_response(id: u64, at: Option<u64>, response: &RangeResult) -> Self {
         let of =
             |key: &str| response.page.items.iter().map(to_key_value_pair).find(|(found, _)| found == key);
         let read = KEYS.iter().map(|key| of(key).and_then(|(_, value)| value)).collect();

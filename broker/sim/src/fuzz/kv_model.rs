@@ -20,7 +20,7 @@ impl KeyLeaseModel {
         for op in &branch.ops {
             match op {
                 Op::Put { key, .. } | Op::Add { key, .. } if !KeyRange::all().contains(key) => {}
-                Op::Put { key, lease, .. } => _ = self.0.insert(key.clone(), *lease),
+                Op::Put { key, lease, .. } => _ = self.0.insert(key.clone(), lease.map(Into::into)),
                 Op::Add { key, .. } => _ = self.0.entry(key.clone()).or_default(),
                 Op::Delete { keys: KeyRange::One(key), .. } => _ = self.0.remove(key),
                 Op::Delete { keys: keys @ KeyRange::Between { from, .. }, .. } => {

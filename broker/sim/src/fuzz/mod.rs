@@ -17,7 +17,7 @@ mod kv_model;
 use bytes::Bytes;
 use sequor_protocol::{
     Acks, AppendRequest, IdempotencyKey, KeyRange, OpResult, ProducerInfo, RangeQuery, RangeRequest, Request,
-    Response, RetainRequest, Sequence, SubscribeRequest, TrimRequest, WatchRequest,
+    Response, RetainRequest, Sequence, SubscribeRequest, TrimRequest, WatchQuery,
     batch::{BatchBuilder, Record},
     limits::{
         BATCH_BYTES_MAX, BATCH_RECORDS_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, LIST_MAX,
@@ -154,7 +154,7 @@ impl LimitsHarness {
         }
         let (keys, from) = (self.generator.keys(source), Some(self.generator.revision(source)));
         let (snapshot, previous, replays) = (source.one_in(3), source.one_in(2), source.one_in(3));
-        self.broker.read_stream(WatchRequest { keys, from, snapshot, previous, replay_from_log: replays });
+        self.broker.read_stream(WatchQuery { keys, from, snapshot, previous, replay_from_log: replays });
     }
 
     /// Trims all records, compacts all old revisions, and lets the broker delete the segments.
@@ -182,7 +182,7 @@ impl LimitsHarness {
             };
             next = query.next_page(&page);
             assert!(next.is_none() || !page.page.items.is_empty(), "a list makes no progress");
-            listed.extend(page.page.items.into_iter().map(|item| (item.key, item.lease)));
+            listed.extend(page.page.items.into_iter().map(|item| (item.key, item.lease.map(Into::into))));
         }
         if descending {
             listed.reverse();

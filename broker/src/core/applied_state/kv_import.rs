@@ -77,7 +77,7 @@ impl ImportedKvData {
                     format!("key and value have {bytes} bytes; the limit is 959 KiB")
                 }
                 _ if load > Some(LEASE_KEYS_BYTES_MAX) => "its lease has too many keys".to_owned(),
-                _ if item.lease.is_some_and(|lease| !self.leases.contains_key(&lease)) => {
+                _ if item.lease.is_some_and(|lease| !self.leases.contains_key(&lease.into())) => {
                     "its lease is missing".to_owned()
                 }
                 _ if item.version == 0 || !(Revision(2)..=self.revision).contains(&item.modified) => {
@@ -110,7 +110,8 @@ impl ImportedKvData {
             self.keys.iter().cloned().map(|KeyValue { key, value, created, modified, version, lease }| {
                 let values = value.unwrap_or_default();
                 let bytes = u32::try_from(values.len()).expect("it was checked");
-                let written = vec![KeyWrite::Put { key, bytes, created, version, lease }];
+                let written =
+                    vec![KeyWrite::Put { key, bytes, created, version, lease: lease.map(Into::into) }];
                 let op = Commit::internal(Revision(modified.0 - 1), written, values);
                 EntryEffect::Commit(LoggedOp { op, assignment: () })
             });

@@ -10,12 +10,12 @@
 //!
 //! A snapshot is a clone of the key-value view. It is free to take, and stays unchanged however slowly the watcher
 //! reads it. The broker keeps no list of changes, because the log contains them all. A watcher can therefore also
-//! request changes that are compacted: see [`WatchRequest::replay_from_log`].
+//! request changes that are compacted: see [`WatchQuery::replay_from_log`].
 
 use bytes::Bytes;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    KeyChange, KeyRange, KeyValue, RangeQuery, Response, Revision, WatchBatch, WatchRequest,
+    KeyChange, KeyRange, KeyValue, RangeQuery, Response, Revision, WatchBatch, WatchQuery,
 };
 use sequor_state::{
     keys::{
@@ -111,11 +111,11 @@ struct PendingWatchSnapshot {
 
 impl Watcher {
     /// Creates a watcher. `state` is the current applied state.
-    pub(super) fn new(watch: WatchRequest, state: &StateMachine) -> Self {
+    pub(super) fn new(watch: WatchQuery, state: &StateMachine) -> Self {
         let kv = state.kv();
         let next = watch.from.unwrap_or_else(|| kv.revision().plus(1));
         inject_bug!(WatchGap, let next = kv.revision().plus(1));
-        let WatchRequest { keys, previous, replay_from_log: replays, .. } = watch;
+        let WatchQuery { keys, previous, replay_from_log: replays, .. } = watch;
         let until = Revision(next.0.saturating_sub(1));
         // Revision 1 is the empty view, so a watch from there needs only the changes from revision 2 on.
         let next = if next == Revision(1) && kv.oldest() == next { Revision(2) } else { next };
@@ -170,8 +170,14 @@ impl Watcher {
                     !is_wanted || {
                         let (key, value) = (key.clone(), Some(change.values.slice(value)));
                         let (created, modified) = (*created, change.prev_revision.plus(1));
-                        let now =
-                            KeyValue { key, value, created, modified, version: *version, lease: *lease };
+                        let now = KeyValue {
+                            key,
+                            value,
+                            created,
+                            modified,
+                            version: *version,
+                            lease: lease.map(Into::into),
+                        };
                         self.add_item(now, change.prev_revision, reader, items)
                     }
                 }

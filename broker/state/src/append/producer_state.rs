@@ -30,7 +30,7 @@ use imbl::OrdMap;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     self as wire, BatchMetadata, BatchPosition, Epoch, Instance, Offset, OffsetSpan, ProducerId, Rejection,
-    ResolveResponse, Sequence,
+    Sequence, SequenceOutcome,
     batch::Batch,
     limits::{
         ABORT_SEQUENCES_MAX, ABORTED_RANGES_MAX, IN_FLIGHT_BATCHES_MAX, REPORTED_ABORTS_MAX,
@@ -291,10 +291,10 @@ impl ProducerEntry {
         &self,
         epoch: Epoch,
         sequence: Sequence,
-    ) -> Result<Result<Sequence, ResolveResponse>, Rejection> {
+    ) -> Result<Result<Sequence, SequenceOutcome>, Rejection> {
         match self.resolve(sequence)? {
-            ResolveResponse::Unwritten => {}
-            known @ (ResolveResponse::Committed { .. } | ResolveResponse::Aborted) => return Ok(Err(known)),
+            SequenceOutcome::Unwritten => {}
+            known @ (SequenceOutcome::Committed { .. } | SequenceOutcome::Aborted) => return Ok(Err(known)),
         }
         self.check_epoch(epoch)?;
         if sequence.0 - self.next.0 >= ABORT_SEQUENCES_MAX {
@@ -320,16 +320,16 @@ impl ProducerEntry {
     }
 
     /// Returns the outcome of one sequence number.
-    pub(crate) fn resolve(&self, sequence: Sequence) -> Result<ResolveResponse, Rejection> {
+    pub(crate) fn resolve(&self, sequence: Sequence) -> Result<SequenceOutcome, Rejection> {
         self.check_retired()?;
         if sequence >= self.next {
-            return Ok(ResolveResponse::Unwritten);
+            return Ok(SequenceOutcome::Unwritten);
         }
         if self.aborted_within(sequence, sequence.plus(1)).is_some() {
-            return Ok(ResolveResponse::Aborted);
+            return Ok(SequenceOutcome::Aborted);
         }
         let slot = self.window.find_batch(sequence);
-        Ok(ResolveResponse::Committed {
+        Ok(SequenceOutcome::Committed {
             offset: slot
                 .filter(|slot| slot.outcome.is_none())
                 .map(|slot| slot.offset.plus(sequence.0 - slot.first.0)),

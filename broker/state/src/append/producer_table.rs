@@ -129,10 +129,10 @@ impl ProducerTable {
 
     /// Returns one page of at most `limit` producers in name order, starting at the name `from`.
     #[must_use]
-    pub fn list(&self, from: &str, limit: u32) -> wire::ListProducersResponse {
+    pub fn list(&self, from: &str, limit: u32) -> wire::ProducerPage {
         let all = self.store.named_ids(from).filter_map(|id| self.describe_by_id(id));
         let (producers, next) = take_page(all, limit, size_of);
-        wire::ListProducersResponse { producers, next: next.map(|next| next.name) }
+        wire::ProducerPage { producers, next: next.map(|next| next.name) }
     }
 
     /// Returns the description of the named producer or session with this id, if it exists.

@@ -205,7 +205,7 @@ fn transaction_access(transaction: &Transaction) -> Vec<RequiredPermission> {
                 Op::Get(query) => needs.push(RequiredPermission::read(&query.keys)),
                 Op::Put { key, lease, .. } => {
                     needs.push(RequiredPermission::write(KeyRange::One(key.clone())));
-                    needs.extend(lease.map(RequiredPermission::Producer));
+                    needs.extend(lease.map(|lease| RequiredPermission::Producer(lease.into())));
                 }
                 Op::Add { key, .. } => {
                     let key = KeyRange::One(key.clone());
@@ -213,7 +213,7 @@ fn transaction_access(transaction: &Transaction) -> Vec<RequiredPermission> {
                 }
                 Op::Delete { keys, .. } => needs.push(RequiredPermission::write(keys.clone())),
                 Op::Fence { scope, lease } => {
-                    needs.extend([of_scope(scope), RequiredPermission::Producer(*lease)]);
+                    needs.extend([of_scope(scope), RequiredPermission::Producer((*lease).into())]);
                 }
                 Op::Unfence(scope) => needs.push(of_scope(scope)),
             }

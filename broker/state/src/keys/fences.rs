@@ -160,7 +160,7 @@ impl FenceTable {
             });
         let describe = |(scope, holder): (&FenceScope, &FenceHolder)| {
             let is_held = sessions.is_alive(holder.lease);
-            FenceStatus { scope: scope.clone(), token: holder.token, lease: holder.lease, is_held }
+            FenceStatus { scope: scope.clone(), token: holder.token, lease: holder.lease.into(), is_held }
         };
         wire::ListFencesResponse {
             fences: items.into_iter().map(describe).collect(),

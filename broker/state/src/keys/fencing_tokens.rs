@@ -82,7 +82,7 @@ impl StateMachine {
             });
             let mut leases = of_keys.chain(commit.fences.iter().filter_map(|(_, lease)| *lease));
             if let Some(lease) = leases.find(|lease| is_expired(*lease)) {
-                return Err(Rejection::NoSuchLease { lease });
+                return Err(Rejection::NoSuchLease { lease: lease.into() });
             }
         }
         Ok(())

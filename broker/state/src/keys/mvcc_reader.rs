@@ -283,7 +283,14 @@ impl<'a> KvReader<'a> {
         self.values.record_work(UNITS_PER_ITEM + value_bytes / BYTES_SENT_PER_UNIT);
         let value = with_value.then(|| self.value(found)).transpose()?;
         let VisibleVersion { created, modified, version, lease, .. } = *found;
-        Ok(Some(KeyValue { key: key.clone(), value, created, modified, version, lease }))
+        Ok(Some(KeyValue {
+            key: key.clone(),
+            value,
+            created,
+            modified,
+            version,
+            lease: lease.map(Into::into),
+        }))
     }
 
     /// Returns the keys that a query selects, and the remaining range if the page is full.
@@ -357,7 +364,7 @@ impl<'a> KvReader<'a> {
                 Compare::Version(_, is, version) => is.holds(&found.version, version),
                 Compare::Created(_, is, revision) => is.holds(&found.created, revision),
                 Compare::Modified(_, is, revision) => is.holds(&found.modified, revision),
-                Compare::Lease(_, is, lease) => is.holds(&found.lease.unwrap_or_default(), lease),
+                Compare::Lease(_, is, lease) => is.holds(&found.lease.unwrap_or_default().0, &lease.0),
                 Compare::End(..) | Compare::TopicEnd(..) => unreachable!("an end offset compare has no keys"),
             };
             if !holds {
@@ -381,7 +388,7 @@ impl<'a> KvReader<'a> {
                 Compare::Created(_, is, revision) | Compare::Modified(_, is, revision) => {
                     is.holds(&Revision(0), revision)
                 }
-                Compare::Lease(_, is, lease) => is.holds(&ProducerId(0), lease),
+                Compare::Lease(_, is, lease) => is.holds(&0, &lease.0),
             };
         Ok((!holds).then_some(None))
     }
@@ -483,7 +490,7 @@ impl<'a> KvReader<'a> {
                     None => None,
                 };
                 let kept = before.as_ref().and_then(|found| found.lease).filter(|_| *keeps_lease);
-                self.write(key, before.as_ref(), value.clone(), lease.or(kept));
+                self.write(key, before.as_ref(), value.clone(), lease.map(Into::into).or(kept));
                 Ok(OpResult::Put { previous })
             }
             Op::Add { key, by } => {
@@ -517,7 +524,7 @@ impl<'a> KvReader<'a> {
                 Ok(OpResult::Deleted { count, previous })
             }
             Op::Fence { scope, lease } => {
-                self.fences.push((scope.clone(), Some(*lease)));
+                self.fences.push((scope.clone(), Some((*lease).into())));
                 Ok(OpResult::Fenced { token: next_fencing_token(self.revision) })
             }
             Op::Unfence(scope) => {

@@ -3,7 +3,7 @@
 
 use sequor_protocol::{
     Epoch, FailedCompare, IdempotencyKey, InvalidRequestPart, Offset, Op, OpResult, ProducerId, Rejection,
-    Sequence, TxnBranch, TxnRequest, TxnResponse,
+    Sequence, TransactionResult, TxnBranch, TxnRequest,
     batch::Batch,
     limits::{KV_BYTES_MAX, check_limit},
     stored_batch::TOPIC_PREFIX_BYTES,
@@ -97,7 +97,7 @@ impl Transaction {
     }
 
     /// Builds the commit to log, after `reader` has executed the transaction with the response `response`.
-    pub(crate) fn commit(&self, reader: KvReader<'_>, response: &TxnResponse) -> Commit {
+    pub(crate) fn commit(&self, reader: KvReader<'_>, response: &TransactionResult) -> Commit {
         let (request, (_, batches)) = (&self.request, self.branch(response.failed_compare.is_none()));
         let numeric_result = response.results.iter().find_map(|result| match result {
             OpResult::Deleted { count: numeric_result, .. } | OpResult::Added { sum: numeric_result } => {
@@ -126,7 +126,7 @@ impl Transaction {
         &self,
         TxnOutcome { at, failed_compare, writes, numeric_result }: TxnOutcome,
         end: Offset,
-    ) -> TxnResponse {
+    ) -> TransactionResult {
         let ((branch, batches), mut numeric_result) =
             (self.branch(failed_compare.is_none()), Some(numeric_result));
         let mut result = |op: &Op| match op {
@@ -140,7 +140,7 @@ impl Transaction {
             Op::Unfence(_) => Some(OpResult::Unfenced),
             Op::Put { .. } | Op::Get(_) => None,
         };
-        TxnResponse {
+        TransactionResult {
             failed_compare: failed_compare.map(|compare| FailedCompare { compare, found: None }),
             results: branch.ops.iter().map(|op| result(op).unwrap_or(OpResult::Unavailable)).collect(),
             revision: at.plus(writes.into()),

@@ -49,7 +49,7 @@ impl StateMachine {
                 EvaluationResult::AlreadyApplied(Response::Revoke(()))
             }
             EvaluationResult::Reject(_) => {
-                EvaluationResult::Reject(Rejection::NoSuchLease { lease: session })
+                EvaluationResult::Reject(Rejection::NoSuchLease { lease: session.into() })
             }
             evaluation => evaluation,
         }

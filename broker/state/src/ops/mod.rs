@@ -63,9 +63,9 @@ use sequor_protocol::{
     AnnotateRequest, ChangeMemberRequest, ChangeTopicRequest, Epoch, GetEndRequest, KeepAliveRequest,
     ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
     ListTopicsRequest, OpenProducerRequest, OpenSessionRequest, ProtocolFeature, RangeRequest, Rejection,
-    Request, ResolveRequest, ResolveResponse, Response, RetainRequest, RetireRequest, Revision,
-    RevokeRequest, Rpc, SubscribeRequest, Timeline, TrimRequest, WatchRequest, batch::Batch,
-    encoding::size_of, limits::LEASE_KEYS_BYTES_MAX, ops::RpcDescriptor, stored_batch,
+    Request, ResolveRequest, Response, RetainRequest, RetireRequest, Revision, RevokeRequest, Rpc,
+    SequenceOutcome, SubscribeRequest, Timeline, TrimRequest, WatchQuery, batch::Batch, encoding::size_of,
+    limits::LEASE_KEYS_BYTES_MAX, ops::RpcDescriptor, stored_batch,
 };
 use serde::{Serialize, Serializer, de::DeserializeOwned};
 pub use split_extent::{ExtentBatch, SplitExtent};
@@ -161,7 +161,7 @@ pub fn is_final(operation: &Operation, evaluation: &EvaluationResult) -> bool {
     match evaluation {
         EvaluationResult::AlreadyApplied(Response::Append(appended)) => appended.duplicate,
         EvaluationResult::AlreadyApplied(Response::Resolve(resolved)) => {
-            *resolved != ResolveResponse::Unwritten
+            *resolved != SequenceOutcome::Unwritten
         }
         EvaluationResult::AlreadyApplied(Response::Retire(_)) => true,
         EvaluationResult::Reject(Rejection::Fenced { by, .. }) => {
@@ -494,7 +494,7 @@ operations! {
     internal: EndSession RaiseFeatureLevel Commit RelocateValues LeaveJoint ExtendSessions TrimTopic RelocateRecords
         SplitExtent RelocateChanges;
     reads: GetEnd(GetEndRequest) Resolve(ResolveRequest) ListProducers(ListProducersRequest)
-        Subscribe(SubscribeRequest) Range(RangeRequest) Watch(WatchRequest)
+        Subscribe(SubscribeRequest) Range(RangeRequest) Watch(WatchQuery)
         Retain(RetainRequest) ListLeases(ListLeasesRequest) ListFences(ListFencesRequest)
         ListMembers(ListMembersRequest) ListGroups(ListGroupsRequest) ListTopics(ListTopicsRequest);
     broker: GetStatus BackupChunk;

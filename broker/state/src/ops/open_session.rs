@@ -19,7 +19,9 @@ impl WriteOp for OpenSessionRequest {
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<AssignedSessionId>, Rejection> {
         let Some(id) = state.sessions.validate_open(self.instance, self.purpose)? else {
             return match self.requested_id {
-                Some(lease) if state.sessions.is_alive(lease) => Err(Rejection::LeaseExists { lease }),
+                Some(lease) if state.sessions.is_alive(lease) => {
+                    Err(Rejection::LeaseExists { lease: lease.into() })
+                }
                 chosen => Ok(WriteEvaluation::Write(AssignedSessionId {
                     id: chosen.unwrap_or(ProducerId(state.id_counter.plus(1).0)),
                 })),

@@ -1,7 +1,7 @@
 //! `ResolveRequest` returns the outcome of a sequence number. It can also abort all unwritten sequence numbers up to
 //! and including that one.
 
-use sequor_protocol::{Epoch, Rejection, ResolveRequest, ResolveResponse, Response, Sequence};
+use sequor_protocol::{Epoch, Rejection, ResolveRequest, Response, Sequence, SequenceOutcome};
 use serde::{Deserialize, Serialize};
 
 use super::{ReadContext, ReadOp, WriteEvaluation, WriteOp};
@@ -34,12 +34,12 @@ impl WriteOp for ResolveRequest {
         state: &mut StateMachine,
     ) -> Response {
         state.producers.apply_abort(self.producer, first, self.sequence.plus(1));
-        Response::Resolve(ResolveResponse::Aborted)
+        Response::Resolve(SequenceOutcome::Aborted)
     }
 }
 
 impl ReadOp for ResolveRequest {
-    fn execute(&self, view: ReadContext<'_>) -> Result<ResolveResponse, Rejection> {
+    fn execute(&self, view: ReadContext<'_>) -> Result<SequenceOutcome, Rejection> {
         view.state.resolve(self.producer, self.sequence)
     }
 }

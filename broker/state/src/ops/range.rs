@@ -1,7 +1,7 @@
 //! `RangeRequest` reads a range of keys, or the version history of one key.
 
 use bytes::Bytes;
-use sequor_protocol::{KeyPage, KeyRange, RangeQuery, RangeRequest, RangeResponse, Rejection, Revision};
+use sequor_protocol::{KeyPage, KeyRange, RangeQuery, RangeRequest, RangeResult, Rejection, Revision};
 
 use super::{ReadContext, ReadOp};
 use crate::keys::mvcc_reader::KvReader;
@@ -10,13 +10,13 @@ use crate::keys::mvcc_reader::KvReader;
 const VERSIONS_MAX: usize = 16 << 10;
 
 impl ReadOp for RangeRequest {
-    fn execute(&self, view: ReadContext<'_>) -> Result<RangeResponse, Rejection> {
+    fn execute(&self, view: ReadContext<'_>) -> Result<RangeResult, Rejection> {
         let (kv, query) = (&view.state.kv, &self.query);
         let page = match &query.keys {
             KeyRange::One(key) if self.history => history(key, query, view)?,
             _ => KvReader::for_page(kv, kv.resolve_revision(query.at)?, view.values).into_selection(query)?,
         };
-        Ok(RangeResponse { page, revision: kv.revision(), end: view.state.end })
+        Ok(RangeResult { page, revision: kv.revision(), end: view.state.end })
     }
 }
 

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    BatchPosition, Compare, FenceScope, Offset, Op, Rejection, Response, TxnResponse, batch::Batch,
+    BatchPosition, Compare, FenceScope, Offset, Op, Rejection, Response, TransactionResult, batch::Batch,
 };
 
 use super::{AppendOp, EntryEffect, EvaluationResult, LoggedOp};
@@ -68,7 +68,7 @@ impl StateMachine {
             Some(_) => self.producer(request.producer)?.topic_offsets(request.first, transaction.end()),
             None => Vec::new(),
         };
-        Ok(EvaluationResult::AlreadyApplied(Response::Txn(TxnResponse {
+        Ok(EvaluationResult::AlreadyApplied(Response::Txn(TransactionResult {
             duplicate: true,
             topic_offsets,
             ..response
@@ -102,7 +102,7 @@ impl StateMachine {
             let op = AppendOp::new(batch.clone(), transaction.request.first_unacked);
             EntryEffect::Append(LoggedOp { op, assignment: BatchPosition::default() })
         }));
-        Ok(EvaluationResult::Commit(effects, Response::Txn(TxnResponse { topic_offsets, ..response })))
+        Ok(EvaluationResult::Commit(effects, Response::Txn(TransactionResult { topic_offsets, ..response })))
     }
 
     /// Returns the topic offsets that these batches get if they are appended next, and checks that there is room for
@@ -129,7 +129,7 @@ impl StateMachine {
                 }
                 _ => continue,
             };
-            if !self.sessions.is_alive(lease) {
+            if !self.sessions.is_alive(lease.into()) {
                 return Err(Rejection::NoSuchLease { lease });
             }
         }
@@ -145,13 +145,13 @@ fn execute(
     log_end: Offset,
     offset_holds: impl Fn(u32, &Compare) -> bool,
     check: impl FnOnce(&[Op]) -> Result<(), Rejection>,
-) -> Result<TxnResponse, Rejection> {
+) -> Result<TransactionResult, Rejection> {
     let request = &transaction.request;
     let failed_compare = reader.first_failed_compare(&request.when, offset_holds)?;
     inject_bug!(CommitNotCompared if !request.then.batches.is_empty(), let failed_compare = None);
     let (branch, batches) = transaction.branch(failed_compare.is_none());
     check(&branch.ops)?;
-    Ok(TxnResponse {
+    Ok(TransactionResult {
         results: reader.execute_all(&branch.ops, failed_compare.as_ref())?,
         failed_compare,
         revision: reader.revision_after(),

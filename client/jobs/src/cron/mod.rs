@@ -26,7 +26,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use sequor_client::{
     CallError, Client, Compare, CompareOp, KeyRange, KeyValue, Kv, KvError, Lease, LockError, Op, RangeQuery,
-    Transaction, WatchRequest, Watcher,
+    Transaction, WatchQuery, Watcher,
     protocol::{Revision, SessionPurpose, limits::NAME_BYTES_MAX},
     stored::{DecodeError, StoredValue, is_valid_name},
 };
@@ -355,7 +355,7 @@ impl ScheduleClient {
     ///
     /// Returns [`KvError`] if the watch cannot be opened.
     pub async fn watch(&self) -> Result<Watcher, KvError> {
-        self.kv.watch(WatchRequest::new(NAMESPACE.all())).await
+        self.kv.watch(WatchQuery::new(NAMESPACE.all())).await
     }
 }
 

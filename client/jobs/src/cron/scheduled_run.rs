@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use sequor_client::{
     Compare, CompareOp, KeyRange, KeyValue, KvError, Lease, Op, RangeQuery, Transaction, WatchEvent,
-    WatchRequest,
-    protocol::{ClusterId, ProducerId, Revision, Token},
+    WatchQuery,
+    protocol::{ClusterId, LeaseId, Revision, Token},
     stored::{KeyKind, StoredValue},
 };
 use serde::{Deserialize, Serialize};
@@ -209,7 +209,7 @@ impl ScheduleClient {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
-    pub async fn lease_of(&self, run: &ScheduledRun) -> Result<Option<ProducerId>, KvError> {
+    pub async fn lease_of(&self, run: &ScheduledRun) -> Result<Option<LeaseId>, KvError> {
         Ok(self.kv.get(run.key(CLAIM)).await?.and_then(|claim| claim.lease))
     }
 
@@ -402,7 +402,7 @@ impl ScheduleClient {
     ///
     /// Returns [`KvError`] if the watch cannot be opened, or fails.
     pub async fn cancelled(&self, run: &ScheduledRun) -> Result<(), KvError> {
-        let request = WatchRequest::new(KeyRange::One(run.key(CANCELLATION))).with_snapshot();
+        let request = WatchQuery::new(KeyRange::One(run.key(CANCELLATION))).with_snapshot();
         let mut watcher = self.kv.watch(request).await?;
         loop {
             if let WatchEvent::Changed(change) = watcher.recv().await?

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Rpc;
-use crate::{FenceScope, ProducerId, Rejection, StreamKind, Token};
+use crate::{FenceScope, LeaseId, Rejection, StreamKind, Token};
 
 /// Requests a page of the fences with their fencing tokens.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ pub struct FenceStatus {
     /// The fencing token that writes to the scope must carry.
     pub token: Token,
     /// The lease of the holder.
-    pub lease: ProducerId,
+    pub lease: LeaseId,
     /// Whether that lease is alive. If not, all writes to the scope are rejected.
     pub is_held: bool,
 }

@@ -47,7 +47,7 @@ impl ListLeasesResponse {
     /// Returns [`Rejection::NoSuchLease`] if the page does not start with `session`.
     pub fn only(self, session: ProducerId) -> Result<LeaseInfo, Rejection> {
         let first = self.leases.into_iter().next().filter(|first| first.session == session);
-        first.ok_or(Rejection::NoSuchLease { lease: session })
+        first.ok_or(Rejection::NoSuchLease { lease: session.into() })
     }
 }
 

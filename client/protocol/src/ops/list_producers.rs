@@ -28,14 +28,14 @@ impl Rpc for ListProducersRequest {
 
 /// A page of the producer table, ordered by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListProducersResponse {
+pub struct ProducerPage {
     /// The producers.
     pub producers: Vec<ProducerInfo>,
     /// The first name of the next page, or `None` if this is the last page.
     pub next: Option<String>,
 }
 
-impl ListProducersResponse {
+impl ProducerPage {
     /// Returns the first producer of the page if it has this name.
     #[must_use]
     pub fn named(self, name: &str) -> Option<ProducerInfo> {

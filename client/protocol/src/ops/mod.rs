@@ -61,21 +61,21 @@ pub use list_leases::{LeaseInfo, ListLeasesRequest, ListLeasesResponse};
 pub use list_members::{
     EncodedInitialConfig, ListMembersRequest, ListMembersResponse, MemberInfo, MemberRole, SnapshotProgress,
 };
-pub use list_producers::{ListProducersRequest, ListProducersResponse};
+pub use list_producers::{ListProducersRequest, ProducerPage};
 pub use list_topics::{ListTopicsRequest, ListTopicsResponse};
 pub use open_producer::{BatchMetadata, OpenProducerRequest, ProducerInfo};
 pub use open_session::{OpenSessionRequest, SessionPurpose};
-pub use query_or_abort_sequence::{ResolveRequest, ResolveResponse};
-pub use range::{RangeRequest, RangeResponse};
+pub use query_or_abort_sequence::{ResolveRequest, SequenceOutcome};
+pub use range::{RangeRequest, RangeResult};
 pub use retire_producer::{RetireRequest, RetireResponse};
 pub use revoke_session::RevokeRequest;
 use serde::{Serialize, de::DeserializeOwned};
 pub use subscribe::{HashPartition, RecordFilter, SubscribeRequest, SubscriptionBatches};
 pub use trim::{TrimRequest, TrimResponse};
 pub use txn::{
-    Compare, CompareOp, FailedCompare, IdempotencyKey, Op, OpResult, TxnBranch, TxnRequest, TxnResponse,
+    Compare, CompareOp, FailedCompare, IdempotencyKey, Op, OpResult, TransactionResult, TxnBranch, TxnRequest,
 };
-pub use watch::{KeyChange, WatchBatch, WatchRequest, WatchResponse};
+pub use watch::{KeyChange, WatchBatch, WatchQuery, WatchResponse};
 
 use super::{
     LeaderChanged, Member, Rejection, StreamKind, TopicInfo,
@@ -292,17 +292,17 @@ macro_rules! ops {
 ops! {
     0x0010 OpenProducer(OpenProducerRequest) => ProducerInfo,
     0x0011 Append(AppendRequest) => AppendResponse,
-    0x0012 Resolve(ResolveRequest) => ResolveResponse,
+    0x0012 Resolve(ResolveRequest) => SequenceOutcome,
     0x0013 Annotate(AnnotateRequest) => (),
     0x0014 Retire(RetireRequest) => RetireResponse,
-    0x0015 ListProducers(ListProducersRequest) => ListProducersResponse,
+    0x0015 ListProducers(ListProducersRequest) => ProducerPage,
     0x0016 OpenSession(OpenSessionRequest) => ProducerInfo,
     0x0017 KeepAlive(KeepAliveRequest) => KeepAliveResponse,
     0x0018 Revoke(RevokeRequest) => (),
     0x0019 ListLeases(ListLeasesRequest) => ListLeasesResponse,
-    0x001a Txn(TxnRequest) => TxnResponse,
-    0x001b Range(RangeRequest) => RangeResponse,
-    0x001c Watch(WatchRequest) => WatchResponse,
+    0x001a Txn(TxnRequest) => TransactionResult,
+    0x001b Range(RangeRequest) => RangeResult,
+    0x001c Watch(WatchQuery) => WatchResponse,
     0x001d Retain(RetainRequest) => RetainResponse,
     0x001e ListFences(ListFencesRequest) => ListFencesResponse,
     0x001f Subscribe(SubscribeRequest) => LogBounds,

@@ -34,7 +34,7 @@ impl Rpc for ResolveRequest {
 
 /// The outcome of a sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ResolveResponse {
+pub enum SequenceOutcome {
     /// A record with this sequence number is committed.
     Committed {
         /// The offset of the record, if the broker still has its batch metadata.

@@ -17,7 +17,7 @@ pub struct RangeRequest {
 
 /// The result of a range read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RangeResponse {
+pub struct RangeResult {
     /// The keys and values that were read.
     pub page: KeyPage,
     /// The current revision, even if an older revision was read.

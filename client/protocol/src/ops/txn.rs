@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{OpenSessionRequest, Rpc};
 use crate::{
-    Epoch, FenceScope, InvalidRequestPart, KeyPage, KeyRange, KeyValue, Offset, ProducerId, RangeQuery,
-    Rejection, Revision, Sequence, StreamKind, Token, check_topic_name,
+    Epoch, FenceScope, InvalidRequestPart, KeyPage, KeyRange, KeyValue, LeaseId, Offset, ProducerId,
+    RangeQuery, Rejection, Revision, Sequence, StreamKind, Token, check_topic_name,
     kv::check_key,
     limits::{TRANSACTION_BATCHES_MAX, check_limit},
     stored::kinds,
@@ -74,7 +74,7 @@ pub enum Op {
         /// Whether to return the previous key-value pair.
         previous: bool,
         /// The lease to attach the key to. The key is deleted when the lease expires or is revoked.
-        lease: Option<ProducerId>,
+        lease: Option<LeaseId>,
         /// Whether the key keeps its current lease if `lease` is `None`.
         keeps_lease: bool,
     },
@@ -94,7 +94,7 @@ pub enum Op {
         /// The keys, producer or topic to fence.
         scope: FenceScope,
         /// The lease of the holder.
-        lease: ProducerId,
+        lease: LeaseId,
     },
     /// Removes the fence from a scope.
     Unfence(FenceScope),
@@ -145,9 +145,9 @@ impl Op {
 
     /// Attaches the key of a put to a lease, so that the key is deleted when the lease ends.
     #[must_use]
-    pub fn with_lease(mut self, session: ProducerId) -> Self {
+    pub fn with_lease(mut self, id: impl Into<LeaseId>) -> Self {
         if let Self::Put { lease, .. } = &mut self {
-            *lease = Some(session);
+            *lease = Some(id.into());
         }
         self
     }
@@ -175,7 +175,7 @@ pub enum Compare {
     /// Compares the revision that last modified the key.
     Modified(KeyRange, CompareOp, Revision),
     /// Compares the id of the key's lease. 0 means no lease.
-    Lease(KeyRange, CompareOp, ProducerId),
+    Lease(KeyRange, CompareOp, LeaseId),
     /// Compares the end offset of the log.
     End(CompareOp, Offset),
     /// Compares the end offset of a topic. It is 0 for a topic that does not exist.
@@ -230,7 +230,7 @@ impl CompareOp {
 
 /// The result of a transaction that was committed by this or an earlier attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TxnResponse {
+pub struct TransactionResult {
     /// The compare that failed, if the `otherwise` branch was executed.
     pub failed_compare: Option<FailedCompare>,
     /// The result of each op in the executed branch.
@@ -253,7 +253,7 @@ pub struct FailedCompare {
     /// The index of the compare, starting at 0.
     pub compare: u32,
     /// The key-value pair that failed the compare. `None` if the key did not exist, or if the compare is not on a key.
-    /// For a duplicate ([`TxnResponse::duplicate`]), it is also `None` if the brokers can no longer read it.
+    /// For a duplicate ([`TransactionResult::duplicate`]), it is also `None` if the brokers can no longer read it.
     pub found: Option<KeyValue>,
 }
 
@@ -339,7 +339,9 @@ impl TxnBranch {
                 Op::Get(query) => query.keys.check()?,
                 // Reject a fence on a client-chosen lease id: if the id were reused, the old fencing token would become
                 // valid again.
-                Op::Fence { lease, .. } if OpenSessionRequest::CLIENT_CHOSEN_IDS.contains(lease) => {
+                Op::Fence { lease, .. }
+                    if OpenSessionRequest::CLIENT_CHOSEN_IDS.contains(&ProducerId::from(*lease)) =>
+                {
                     return Err(Rejection::Malformed { what: InvalidRequestPart::Sessions });
                 }
                 Op::Fence { scope, .. } | Op::Unfence(scope) => scope.check()?,

@@ -7,7 +7,7 @@ use crate::{KeyRange, KeyValue, Rejection, Revision, StreamKind};
 
 /// Watches keys for changes. It must be the first frame of its own stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WatchRequest {
+pub struct WatchQuery {
     /// The keys to watch.
     pub keys: KeyRange,
     /// The first revision to report, or `None` for the next revision. The watch waits for a future revision.
@@ -21,7 +21,7 @@ pub struct WatchRequest {
     pub replay_from_log: bool,
 }
 
-impl WatchRequest {
+impl WatchQuery {
     /// Creates a watch for the future changes of these keys.
     #[must_use]
     pub fn new(keys: KeyRange) -> Self {
@@ -50,7 +50,7 @@ impl WatchRequest {
     }
 }
 
-/// Confirms that a [`WatchRequest`] has started.
+/// Confirms that a [`WatchQuery`] has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchResponse {
     /// The current revision. By default, the watch reports the changes after it.
@@ -81,7 +81,7 @@ pub struct KeyChange {
     pub previous: Option<KeyValue>,
 }
 
-impl Rpc for WatchRequest {
+impl Rpc for WatchQuery {
     const STREAM: StreamKind = StreamKind::Subscription;
 
     fn is_write(&self) -> bool {

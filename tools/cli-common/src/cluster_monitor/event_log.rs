@@ -115,7 +115,7 @@ async fn watch_locks(client: Client, event_tx: mpsc::Sender<ClusterEvent>) {
 }
 
 fn describe_lock_change(
-    LockChange { lock, entry: claimant, kind }: &LockChange,
+    LockChange { lock, entry: claimant, kind, .. }: &LockChange,
 ) -> Option<(ClusterEventKind, String)> {
     if Namespace::parse_lock_name(lock).is_some() {
         return None;

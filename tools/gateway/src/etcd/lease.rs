@@ -98,7 +98,7 @@ pub(super) async fn find_existing(ctx: &CallContext, id: i64) -> Result<LeaseInf
 
 pub(super) async fn revoke(ctx: CallContext, request: LeaseRequest) -> Result<HeaderResponse> {
     let lease = find_existing(&ctx, request.id).await?;
-    ctx.client().revoke(lease.session).await.or_status()?;
+    ctx.client().revoke(lease.session.into()).await.or_status()?;
     Ok(HeaderResponse { header: ctx.current_header().await? })
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use sequor_client::{
-    Compare, CompareOp, KeyRange, Op, Transaction, WatchEvent, WatchRequest, Watcher,
+    Compare, CompareOp, KeyRange, Op, Transaction, WatchEvent, WatchQuery, Watcher,
     protocol::{self, Revision},
 };
 use tokio::sync::OwnedSemaphorePermit;
@@ -131,7 +131,7 @@ async fn wait(
         }
         let next = Revision(header.unwrap_or_default().revision.cast_unsigned() + 1);
         let mut watcher =
-            ctx.kv.watch(WatchRequest::new(KeyRange::One(before.key)).since(next)).await.or_status()?;
+            ctx.kv.watch(WatchQuery::new(KeyRange::One(before.key)).since(next)).await.or_status()?;
         loop {
             match watcher.recv().await.or_status()? {
                 WatchEvent::Changed(changed) if changed.current.version > 0 => {}
@@ -205,11 +205,8 @@ pub(super) fn observe(ctx: CallContext, request: QueueRequest) -> EtcdMessageStr
     let observed = async move {
         let _permit = ctx.watches.acquire()?;
         let RangeRequest { key, range_end, .. } = queue_range_request(&request.name, ASCEND);
-        let watcher = ctx
-            .kv
-            .watch(WatchRequest::new(range::keys(&key, &range_end)).with_snapshot())
-            .await
-            .or_status()?;
+        let watcher =
+            ctx.kv.watch(WatchQuery::new(range::keys(&key, &range_end)).with_snapshot()).await.or_status()?;
         let observer = ElectionObserver {
             ctx,
             watcher,

@@ -65,7 +65,7 @@ pub(super) fn to_etcd_key_value(item: protocol::KeyValue) -> KeyValue {
         mod_revision: item.modified.0.cast_signed(),
         version: item.version.cast_signed(),
         value: item.value.unwrap_or_default(),
-        lease: item.lease.map_or(0, lease::to_lease_id),
+        lease: item.lease.map_or(0, |id| lease::to_lease_id(id.into())),
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
 
 use sequor_client::{
     KeyRange, Kv, RangeQuery,
-    protocol::{RangeResponse, Revision},
+    protocol::{RangeResult, Revision},
 };
 
 use super::errors::{Result, StatusResultExt as _};
@@ -34,7 +34,7 @@ pub(super) struct RangeCounts(Mutex<VecDeque<RangeCount>>);
 
 impl RangeCounts {
     /// Remembers how many keys remain after a page of a range that has `count` keys.
-    pub(super) fn remember(&self, query: &RangeQuery, read: &RangeResponse, count: u64) {
+    pub(super) fn remember(&self, query: &RangeQuery, read: &RangeResult, count: u64) {
         let (KeyRange::Between { from, until }, Some(last), Some(_)) =
             (query.keys.clone(), read.page.items.last(), &read.page.rest)
         else {
@@ -89,7 +89,7 @@ fn skipped_keys(known: &KeyRange, keys: &KeyRange) -> Option<Option<KeyRange>> {
 
 /// Returns the number of keys that match a query, of which `items` have already been read. Pages through the rest if
 /// the brokers returned no count: at an old revision, they count only up to a few thousand keys.
-pub(super) async fn count(kv: &Kv, query: &RangeQuery, read: &RangeResponse, items: usize) -> Result<u64> {
+pub(super) async fn count(kv: &Kv, query: &RangeQuery, read: &RangeResult, items: usize) -> Result<u64> {
     if let Some(count) = read.page.count {
         return Ok(count);
     }

@@ -8,7 +8,7 @@
 use prost::Message as _;
 use sequor_client::{
     CallError, CasBackoff, CompareOp, KeyRange, Op, RangeQuery, Transaction,
-    protocol::{self, FailedCompare, IdempotencyKey, OpResult, ProducerId, Revision},
+    protocol::{self, FailedCompare, IdempotencyKey, LeaseId, OpResult, Revision},
 };
 use sequor_state::keys::key_ranges::KeyRanges;
 use tonic::{Code, Status};
@@ -104,7 +104,7 @@ impl EtcdOp {
                 key: put.key.clone(),
                 value: put.value.clone(),
                 previous: put.prev_kv && is_only_op,
-                lease: (put.lease != 0).then(|| lease::to_session_id(put.lease)),
+                lease: (put.lease != 0).then(|| lease::to_session_id(put.lease).into()),
                 keeps_lease: put.ignore_lease,
             },
             Self::Delete(keys, previous) => Op::Delete {
@@ -159,9 +159,13 @@ fn convert_compare(compare: Compare) -> Result<protocol::Compare> {
         2 => (compare.mod_revision, |keys, is, at| protocol::Compare::Modified(keys, is, Revision(at))),
         3 => return Ok(protocol::Compare::Value(keys, compare_op, compare.value)),
         4 if compare.lease > 0 => {
-            return Ok(protocol::Compare::Lease(keys, compare_op, lease::to_session_id(compare.lease)));
+            return Ok(protocol::Compare::Lease(
+                keys,
+                compare_op,
+                lease::to_session_id(compare.lease).into(),
+            ));
         }
-        4 => (compare.lease, |keys, is, none| protocol::Compare::Lease(keys, is, ProducerId(none))),
+        4 => (compare.lease, |keys, is, none| protocol::Compare::Lease(keys, is, LeaseId(none))),
         _ => return Err(unknown()),
     };
     Ok(match u64::try_from(number) {
@@ -295,7 +299,7 @@ async fn build_response(
     ctx: &CallContext,
     succeeded: bool,
     ops: Vec<EtcdOp>,
-    committed: protocol::TxnResponse,
+    committed: protocol::TransactionResult,
     is_only_op: bool,
 ) -> Result<TxnResponse> {
     let is_write =

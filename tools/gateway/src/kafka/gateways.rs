@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, fmt, str::FromStr, time::Duration};
 
 use kafka_protocol::messages::BrokerId;
-use sequor_client::{Client, KvError, WatchEvent, WatchRequest};
+use sequor_client::{Client, KvError, WatchEvent, WatchQuery};
 use tokio::{sync::watch, time::sleep};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -79,7 +79,7 @@ impl Gateways {
     }
 
     async fn watch_registrations(&self, client: &Client) -> Result<std::convert::Infallible, KvError> {
-        let mut watcher = client.kv().watch(WatchRequest::new(REGISTRY.keys()).with_snapshot()).await?;
+        let mut watcher = client.kv().watch(WatchQuery::new(REGISTRY.keys()).with_snapshot()).await?;
         loop {
             if !matches!(watcher.recv().await?, WatchEvent::Progress(_)) {
                 self.refresh(client).await?;

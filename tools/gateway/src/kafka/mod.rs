@@ -64,7 +64,7 @@ impl KafkaServer {
         watches_max: u16,
     ) -> Result<Arc<Self>, ConnectError> {
         let request_timeout = config.request_timeout.min(REQUEST_TIMEOUT);
-        let client = Client::connect(&Config { request_timeout, ..config.clone() }).await?;
+        let client = Client::connect(&config.clone().with_request_timeout(request_timeout)).await?;
         let gateways = Arc::new(Gateways::join(&client, address).await);
         let coordinator = Coordinator::new(client.kv(), Arc::clone(&gateways));
         let users = Users::new(client.clone(), watches_max);

@@ -40,7 +40,7 @@ impl<T: Clone> PerPrincipal<T> {
             Arc::clone(by_name.entry(Arc::clone(name)).or_default())
         };
         let connect = async || {
-            let config = Config { impersonates: Some(name.to_string()), ..self.config.clone() };
+            let config = self.config.clone().impersonating(name.to_string());
             Client::connect(&config).await.map(build)
         };
         value.get_or_try_init(connect).await.cloned()

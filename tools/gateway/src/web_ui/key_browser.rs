@@ -3,7 +3,7 @@
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use sequor_cli_common::{cluster_monitor::excerpt, exit_codes::CliError};
-use sequor_client::{Client, KeyRange, KeyValue, RangeQuery, WatchEvent, WatchRequest};
+use sequor_client::{Client, KeyRange, KeyValue, RangeQuery, WatchEvent, WatchQuery};
 use serde::Serialize;
 
 use super::live_view::{WebUiView, format_value};
@@ -88,7 +88,7 @@ impl WebUiView for KeysView {
         };
         *self = Self { rows, has_more, history: history.iter().map(KeyRow::from_key_value).collect() };
 
-        let mut watcher = kv.watch(WatchRequest::new(keys).since(read.revision.plus(1))).await?;
+        let mut watcher = kv.watch(WatchQuery::new(keys).since(read.revision.plus(1))).await?;
         Ok(async move { while let Ok(WatchEvent::Progress(_)) = watcher.recv().await {} }.boxed())
     }
 }

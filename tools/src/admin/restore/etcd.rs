@@ -175,7 +175,7 @@ impl BoltDb {
                 modified: Revision(stored.mod_revision.cast_unsigned()),
                 version: stored.version.cast_unsigned(),
                 lease: (stored.lease != 0)
-                    .then(|| session_id(stored.lease.cast_unsigned()).unwrap_or_default()),
+                    .then(|| session_id(stored.lease.cast_unsigned()).unwrap_or_default().into()),
             };
             keys.insert(stored.key, item);
         }

@@ -121,11 +121,10 @@ impl<'a> DemoController<'a> {
     }
 
     fn config(&self) -> Config {
-        Config {
-            request_timeout: CLIENT_TIMEOUT,
-            unreachable_timeout: CLIENT_TIMEOUT,
-            ..self.cluster.client_config()
-        }
+        self.cluster
+            .client_config()
+            .with_request_timeout(CLIENT_TIMEOUT)
+            .with_unreachable_timeout(CLIENT_TIMEOUT)
     }
 
     async fn client(&self, which: usize) -> Result<&Client, CliError> {

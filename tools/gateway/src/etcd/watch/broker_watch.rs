@@ -5,7 +5,7 @@ use std::{mem, sync::Arc};
 use prost::Message as _;
 use sequor_client::{
     KeyRange, Kv, RangeQuery, WatchEvent, Watcher,
-    protocol::{KeyChange, Rejection, Revision, WatchRequest},
+    protocol::{KeyChange, Rejection, Revision, WatchQuery},
 };
 
 use super::{DELETE, PUT, RESPONSE_BYTES};
@@ -69,7 +69,7 @@ pub(super) struct BrokerWatch {
 }
 
 impl BrokerWatch {
-    pub(super) async fn start(kv: &Kv, request: WatchRequest) -> Result<Self> {
+    pub(super) async fn start(kv: &Kv, request: WatchQuery) -> Result<Self> {
         let watcher = kv.watch(request).await.or_status()?;
         Ok(Self { kv: kv.clone(), watcher, pending: EventBatch::default() })
     }

@@ -6,7 +6,7 @@
 
 use sequor_client::{
     KeyRange,
-    protocol::{Revision, Rpc as _, WatchRequest},
+    protocol::{Revision, Rpc as _, WatchQuery},
 };
 use tokio::sync::watch;
 
@@ -52,7 +52,7 @@ impl EventSource {
         previous: bool,
         awaited: watch::Receiver<Revision>,
     ) -> Result<(Self, Revision)> {
-        WatchRequest::new(keys.clone()).check().map_err(|rejection| rejection_to_status(&rejection))?;
+        WatchQuery::new(keys.clone()).check().map_err(|rejection| rejection_to_status(&rejection))?;
         let subscription = FeedSubscription::start(&ctx, &keys, previous).await?;
         let current = subscription.as_ref().map_or_else(|| ctx.known_revision(), |it| it.after);
         let revision = from.map_or(current, |from| Revision(from.0 - 1));
@@ -110,8 +110,8 @@ impl EventSource {
         let watch = match &mut self.catch_up {
             Some(watch) => watch,
             none => {
-                let request = WatchRequest::new(self.keys.clone()).since(self.revision.plus(1));
-                let request = WatchRequest { previous, replay_from_log, ..request };
+                let request = WatchQuery::new(self.keys.clone()).since(self.revision.plus(1));
+                let request = WatchQuery { previous, replay_from_log, ..request };
                 none.insert(Box::new(BrokerWatch::start(&self.ctx.kv, request).await?))
             }
         };

@@ -11,7 +11,7 @@ use std::{
 
 use sequor_client::{
     KeyRange, RangeQuery, WatchEvent,
-    protocol::{Rejection, Revision, WatchRequest},
+    protocol::{Rejection, Revision, WatchQuery},
 };
 use tokio::{sync::watch, time::sleep};
 use tonic::Code;
@@ -136,10 +136,10 @@ impl FeedTask {
         });
     }
 
-    fn request(&self, after: Revision, previous: bool) -> WatchRequest {
+    fn request(&self, after: Revision, previous: bool) -> WatchQuery {
         // The log does not contain previous values.
-        let request = WatchRequest::new(self.keys.clone()).since(after.plus(1));
-        WatchRequest { previous, replay_from_log: !previous, ..request }
+        let request = WatchQuery::new(self.keys.clone()).since(after.plus(1));
+        WatchQuery { previous, replay_from_log: !previous, ..request }
     }
 
     /// Dispatches events until the next revision has been compacted.

@@ -11,7 +11,7 @@ use crate::{
         watch::{WatchEvent, Watcher},
     },
     locks::lock::{LockError, LockQueueEntry},
-    protocol::{Token, WatchRequest},
+    protocol::{Token, WatchQuery},
     stored::kinds::LOCK_ENTRY,
 };
 
@@ -22,9 +22,9 @@ impl Client {
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond in time, if the client is closed, or if it has reached
     /// its limit of open watches and tails.
-    pub async fn observe(&self, lock: &str) -> Result<LockObserver, KvError> {
-        let watch = WatchRequest::new(LOCK_ENTRY.range(lock)).with_snapshot();
-        Ok(LockObserver {
+    pub async fn observe(&self, lock: &str) -> Result<HolderWatcher, KvError> {
+        let watch = WatchQuery::new(LOCK_ENTRY.range(lock)).with_snapshot();
+        Ok(HolderWatcher {
             watcher: self.kv().watch(watch).await?,
             entries: BTreeMap::new(),
             last_reported: None,
@@ -34,14 +34,14 @@ impl Client {
 
 /// Watches the holder of a lock. Created by [`Client::observe`].
 #[derive(Debug)]
-pub struct LockObserver {
+pub struct HolderWatcher {
     watcher: Watcher,
     entries: BTreeMap<Bytes, LockQueueEntry>,
     /// The fencing token of the last holder that `next` returned.
     last_reported: Option<Option<Token>>,
 }
 
-impl LockObserver {
+impl HolderWatcher {
     /// Returns the current holder on the first call, and then waits for each change of holder. Returns `None` if the
     /// lock is free. Short-lived holders may be skipped. Cancel safe.
     ///
