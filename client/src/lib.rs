@@ -71,9 +71,6 @@ mod locks;
 #[doc(hidden)]
 pub mod network;
 #[cfg(feature = "driver")]
-#[doc(hidden)]
-pub mod reserved_keys;
-#[cfg(feature = "driver")]
 pub mod stored;
 
 #[cfg(feature = "driver")]

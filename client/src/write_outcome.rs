@@ -87,7 +87,6 @@ impl KvError {
             Self::Read(_)
             | Self::Session(_)
             | Self::NoSuchKey { .. }
-            | Self::Unreadable { .. }
             | Self::Decode(_)
             | Self::EmptyPrefix => WriteOutcome::NotDone,
         }

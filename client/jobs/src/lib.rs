@@ -14,7 +14,6 @@ mod client_ext;
 #[cfg(feature = "cron")]
 mod cron;
 mod job;
-pub mod job_event_log;
 mod once;
 mod reboot_lock;
 mod stored_types;
@@ -23,6 +22,6 @@ mod task;
 #[cfg(feature = "cron")]
 pub use self::cron::*;
 pub use self::{
-    chunked_value::CHUNKED_VALUE_BYTES_MAX, client_ext::JobsExt, job::*, job_event_log::JobLedgerEntry,
-    once::*, reboot_lock::*, stored_types::STORED_TYPES, task::*,
+    chunked_value::CHUNKED_VALUE_BYTES_MAX, client_ext::JobsExt, job::*, once::*, reboot_lock::*,
+    stored_types::STORED_TYPES, task::*,
 };

@@ -15,9 +15,7 @@ use std::{slice, time::Duration};
 use bytes::Bytes;
 use sequor_client::{
     CallError, Client, KeyValue, KvError, Lock, LockError, TailError, Transaction, WatchEvent, WriteOutcome,
-    protocol::{
-        Compare, CompareOp, KeyRange, Op, OpResult, RangeQuery, WatchQuery, limits::LOCK_SLOTS_MAX,
-    },
+    protocol::{Compare, CompareOp, KeyRange, Op, OpResult, RangeQuery, WatchQuery, limits::LOCK_SLOTS_MAX},
     stored::{KeyKind, Namespace, StoredValue, is_valid_name},
 };
 use serde::{Deserialize, Serialize};

@@ -72,7 +72,6 @@ mod tests {
     use super::*;
     use crate::{
         HostIdentity, JobRunState, PauseReason, RebootSlot, Schedule, SkipReason,
-        job_event_log::TimedEvent,
         task::{StoredResult, StoredState},
     };
 
@@ -87,7 +86,6 @@ mod tests {
             .with(&ValuePart::Inline("all".into()))
             .with(&ValuePart::Chunked(7))
             .with(&ValuePart::Chunk("part".into()))
-            .with(&TimedEvent { at_ms: AT_MS, event: "event".into() })
             .with(&RebootSlot {
                 host: HostIdentity { name: worker(), id: "id".into() },
                 since_ms: AT_MS,

@@ -23,7 +23,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use sequor_client::{
     Client, Consumer, ConsumerBuilder, ConsumerError, Lease, Record,
-    protocol::{FenceScope, Offset, LeaseId, TrimRequest},
+    protocol::{FenceScope, LeaseId, Offset, TrimRequest},
 };
 use sequor_jobs::{
     MissedRunPolicy, RetryOn, Schedule, ScheduleClient, TaskAction, TaskError, TaskResult, WorkOutcome,

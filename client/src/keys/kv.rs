@@ -131,12 +131,6 @@ pub enum KvError {
     /// The value of a reserved key has an unknown format version, or is malformed.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// Replaced by [`KvError::Decode`]: the value has an unexpected format or is incomplete.
-    #[error("the value of {} cannot be read: a newer version of this program may have written it", .key.escape_ascii())]
-    Unreadable {
-        /// The key whose value cannot be decoded.
-        key: Bytes,
-    },
 }
 
 impl From<TailError> for KvError {

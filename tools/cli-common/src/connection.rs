@@ -154,7 +154,7 @@ impl HasExitCode for KvError {
             Self::Session(error) => error.exit_code(),
             Self::Write(error) => error.exit_code(),
             Self::EmptyPrefix => CliExitCode::Usage,
-            Self::NoSuchKey { .. } | Self::Unreadable { .. } | Self::Decode(_) => CliExitCode::Precondition,
+            Self::NoSuchKey { .. } | Self::Decode(_) => CliExitCode::Precondition,
             _ => CliExitCode::Error,
         }
     }

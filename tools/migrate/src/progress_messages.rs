@@ -1,11 +1,10 @@
 //! Progress messages for the user.
 
 use sequor_cli_common::terminal::sanitize::sanitize;
-use sequor_jobs::JobLedgerEntry;
-use sequor_migrate_state::MigrationEvent;
+use sequor_migrate_state::{LoggedEvent, MigrationEvent};
 
 /// Formats a migration event for display.
-pub(crate) fn format_event(entry: &JobLedgerEntry<MigrationEvent>) -> String {
+pub(crate) fn format_event(entry: &LoggedEvent<MigrationEvent>) -> String {
     let (script, database) = entry.event.script_and_database();
     let what = match &entry.event {
         MigrationEvent::Started { runner, .. } => format!("started by {runner}"),

@@ -62,7 +62,7 @@ mod tests {
     use sequor_client::stored::GoldenSamples;
 
     use super::*;
-    use crate::{MigrationEvent, MigrationScript};
+    use crate::{MigrationEvent, MigrationScript, event_log::TimedEvent};
 
     #[test]
     fn stored_values_match_their_golden_bytes() {
@@ -76,6 +76,7 @@ mod tests {
             .with(&ValuePart::Inline(script.encode()))
             .with(&StoredDatabase { address: "db/shop".into(), runner_token: Token(9) })
             .with(&event)
+            .with(&TimedEvent { at_ms: 1000, event: event.encode() })
             .with(&MinVersion(300))
             .assert_match(STORED_TYPES, concat!(env!("CARGO_MANIFEST_DIR"), "/stored-values.txt"));
     }

@@ -6,6 +6,7 @@
 //!
 //! | file | contents |
 //! |---|---|
+//! | `event_log.rs` | the history of a migration set |
 //! | `keys.rs` | the kinds of keys |
 //! | `script.rs` | scripts and migration events |
 //! | `database_registry.rs` | the registered databases, and the scripts applied to each |
@@ -14,6 +15,7 @@
 
 mod app_versions;
 mod database_registry;
+mod event_log;
 mod keys;
 mod runner;
 mod script;
@@ -27,15 +29,14 @@ use sequor_client::{
     protocol::{ClusterId, limits::NAME_BYTES_MAX},
     stored::{Counter, DecodeError, StoredValue as _, is_valid_name},
 };
-use sequor_jobs::{
-    chunked_value::{self, CHUNKED_VALUE_BYTES_MAX},
-    job_event_log::{self, JobLedger, JobLedgerEntry},
-};
+use sequor_jobs::chunked_value::{self, CHUNKED_VALUE_BYTES_MAX};
 use thiserror::Error;
 
+use self::event_log::EventWriter;
 use self::keys::{CLUSTERS, ClusterLineage, EVENT, NEXT_RANK, SCRIPT};
 pub use self::{
     database_registry::RegisteredDatabase,
+    event_log::LoggedEvent,
     keys::{NAMESPACE, STORED_TYPES},
     runner::MigrationRunner,
     script::{Migration, MigrationEvent, MigrationScript},
@@ -281,7 +282,7 @@ impl Migrator {
     /// # Errors
     ///
     /// Returns [`KvError`] if the events cannot be read.
-    pub async fn events(&self) -> Result<Vec<JobLedgerEntry<MigrationEvent>>, KvError> {
+    pub async fn events(&self) -> Result<Vec<LoggedEvent<MigrationEvent>>, KvError> {
         MigrationEventReader { migrator: self.clone(), next_key: EVENT.key(&self.name) }.read().await
     }
 
@@ -342,8 +343,8 @@ impl Migrator {
             .acquire()
             .await?;
         let earlier_clusters = self.register_cluster(lock.kv()).await?;
-        let ledger = JobLedger::new(EVENT.key(&self.name));
-        Ok(MigrationRunner { migrator: self.clone(), earlier_clusters, lock, ledger, runner })
+        let event_writer = EventWriter::new(EVENT.key(&self.name));
+        Ok(MigrationRunner { migrator: self.clone(), earlier_clusters, lock, event_writer, runner })
     }
 
     /// Adds this cluster to the lineage of the migration set, and returns the earlier clusters.
@@ -403,9 +404,9 @@ impl MigrationEventReader {
     /// # Errors
     ///
     /// Returns [`KvError`] if the events cannot be read. The next call continues at the same position.
-    pub async fn read(&mut self) -> Result<Vec<JobLedgerEntry<MigrationEvent>>, KvError> {
+    pub async fn read(&mut self) -> Result<Vec<LoggedEvent<MigrationEvent>>, KvError> {
         let unread = EVENT.range(&self.migrator.name).remaining_from(&self.next_key, false);
-        let events = job_event_log::events(&self.migrator.client.kv(), unread).await?;
+        let events = event_log::events(&self.migrator.client.kv(), unread).await?;
         if let Some((key, _)) = events.last() {
             self.next_key = key_after(key);
         }

@@ -5,10 +5,11 @@ use sequor_client::{
     protocol::{ClusterId, Token},
     stored::StoredValue as _,
 };
-use sequor_jobs::job_event_log::JobLedger;
 
 use super::{
-    Migration, MigrationEvent, Migrator, MigratorError, RegisteredDatabase, key_after,
+    Migration, MigrationEvent, Migrator, MigratorError, RegisteredDatabase,
+    event_log::EventWriter,
+    key_after,
     keys::{MinVersion, StoredDatabase},
 };
 
@@ -18,7 +19,7 @@ pub struct MigrationRunner {
     pub(super) migrator: Migrator,
     pub(super) earlier_clusters: Vec<ClusterId>,
     pub(super) lock: Lock,
-    pub(super) ledger: JobLedger,
+    pub(super) event_writer: EventWriter,
     pub(super) runner: String,
 }
 
@@ -135,7 +136,7 @@ impl MigrationRunner {
             let note = no_older_version.into_iter().fold(note.when(same.clone()), Transaction::when);
             start_ops.iter().cloned().fold(note, Transaction::then)
         };
-        match self.ledger.append(&self.lock, &event, extend).await? {
+        match self.event_writer.append(&self.lock, &event, extend).await? {
             None => Ok(()),
             Some(0) => Err(MigratorError::Republished),
             Some(_) => {
@@ -268,7 +269,7 @@ impl MigrationRunner {
     }
 
     async fn record_with(&mut self, event: &MigrationEvent, ops: &[Op]) -> Result<(), MigratorError> {
-        self.ledger
+        self.event_writer
             .append(&self.lock, event, |note| ops.iter().cloned().fold(note, Transaction::then))
             .await?;
         Ok(())

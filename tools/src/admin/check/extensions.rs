@@ -23,9 +23,13 @@ pub(super) async fn check_health(client: &Client) -> Result<Vec<Finding>, CliErr
 
 /// Reports the first value of each known type that cannot be decoded.
 pub(super) async fn check_values(client: &Client, reads_all: bool) -> Result<Vec<Finding>, CliError> {
-    let types =
-        [stored::STORED_TYPES, sequor_migrate_state::STORED_TYPES, sequor_capture_state::STORED_TYPES]
-            .concat();
+    let types = [
+        stored::STORED_TYPES,
+        sequor_jobs::STORED_TYPES,
+        sequor_migrate_state::STORED_TYPES,
+        sequor_capture_state::STORED_TYPES,
+    ]
+    .concat();
     let errors =
         stored::find_undecodable(&client.kv(), &types, (!reads_all).then_some(SAMPLED_VALUES_MAX)).await?;
     Ok(errors.into_iter().map(Problem::from).map(to_finding).collect())

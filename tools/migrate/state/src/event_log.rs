@@ -1,10 +1,10 @@
-//! The event log (ledger) of a job: the ordered, append-only history of its events.
+//! The event log (event_writer) of a job: the ordered, append-only history of its events.
 //!
 //! ```text
 //!   PREFIX TOKEN INDEX -> TimedEvent   16 and 8 hexadecimal digits; a large event is chunked (`chunked_value.rs`)
 //! ```
 //!
-//! Only the holder of the job's lock writes to the ledger. Fencing tokens increase with each holder and indexes with
+//! Only the holder of the job's lock writes to the event log. Fencing tokens increase with each holder and indexes with
 //! each event, so the keys sort chronologically. Events are immutable.
 
 use std::time::Duration;
@@ -18,14 +18,14 @@ use sequor_client::{
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::chunked_value;
+use sequor_jobs::chunked_value;
 
 /// Delay before a failed write is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// An event in a ledger, with its time and revision.
+/// An event in an event log, with its time and revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JobLedgerEntry<E> {
+pub struct LoggedEvent<E> {
     /// When the event was recorded, in milliseconds since the Unix epoch, by the writer's clock.
     pub at_ms: i64,
     /// The revision that recorded the event.
@@ -34,29 +34,29 @@ pub struct JobLedgerEntry<E> {
     pub event: E,
 }
 
-/// The stored form of a [`JobLedgerEntry`].
+/// The stored form of a [`LoggedEvent`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TimedEvent {
+pub(crate) struct TimedEvent {
     /// When the event was recorded, in milliseconds since the Unix epoch, by the writer's clock.
-    pub at_ms: i64,
+    pub(crate) at_ms: i64,
     /// The encoded event, which has a format version of its own.
-    pub event: Bytes,
+    pub(crate) event: Bytes,
 }
 
 impl StoredValue for TimedEvent {
     const FORMAT: u8 = 1;
 }
 
-/// Appends events to a ledger while a lock is held.
+/// Appends events to an event log while a lock is held.
 #[derive(Debug)]
-pub struct JobLedger {
+pub(crate) struct EventWriter {
     prefix: Bytes,
     next_index: u32,
 }
 
-impl JobLedger {
-    /// Creates a writer for the ledger with this key prefix. Use one writer per lock acquisition.
-    pub fn new(prefix: Bytes) -> Self {
+impl EventWriter {
+    /// Creates a writer for the event log with this key prefix. Use one writer per lock acquisition.
+    pub(crate) fn new(prefix: Bytes) -> Self {
         Self { prefix, next_index: 0 }
     }
 
@@ -68,7 +68,7 @@ impl JobLedger {
     /// Returns [`LockError::Lost`] if the lock is no longer held; nothing was written. Returns [`LockError::Kv`]
     /// immediately if an ACL or a storage quota denies the write. Other failures are retried, and returned as
     /// [`LockError::Kv`] only once the lease may have expired.
-    pub async fn append(
+    pub(crate) async fn append(
         &mut self,
         lock: &Lock,
         event: &impl StoredValue,
@@ -113,35 +113,29 @@ fn is_denied(error: &KvError) -> bool {
     )
 }
 
-/// Returns the key range of a ledger's events. Event keys continue with hexadecimal digits after `prefix`, so other
-/// keys can share the prefix if they continue with a letter after `f`.
-pub fn keys(prefix: &Bytes) -> KeyRange {
-    KeyRange::between(prefix.clone(), [prefix, &b"g"[..]].concat())
-}
-
 /// Reads the events in a key range, oldest first, each with its key.
 ///
 /// # Errors
 ///
 /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
 /// [`KvError::Decode`] if an event is incomplete or cannot be decoded.
-pub async fn events<E: StoredValue>(
+pub(crate) async fn events<E: StoredValue>(
     kv: &Kv,
     keys: KeyRange,
-) -> Result<Vec<(Bytes, JobLedgerEntry<E>)>, KvError> {
+) -> Result<Vec<(Bytes, LoggedEvent<E>)>, KvError> {
     let all = kv.all(RangeQuery::new(keys)).await?;
     let decode =
-        |(item, value): (KeyValue, Bytes)| Ok((item.key.clone(), JobLedgerEntry::decode(&item, &value)?));
+        |(item, value): (KeyValue, Bytes)| Ok((item.key.clone(), LoggedEvent::decode(&item, &value)?));
     chunked_value::reassemble(all.page.items)?.into_iter().map(decode).collect()
 }
 
-impl<E: StoredValue> JobLedgerEntry<E> {
+impl<E: StoredValue> LoggedEvent<E> {
     /// Decodes an entry from a key's value.
     ///
     /// # Errors
     ///
     /// Returns [`KvError::Decode`] if `value` is not a valid event.
-    pub fn decode(item: &KeyValue, value: &[u8]) -> Result<Self, KvError> {
+    pub(crate) fn decode(item: &KeyValue, value: &[u8]) -> Result<Self, KvError> {
         let name_key = |kind| DecodeError { key: item.key.clone(), kind };
         let TimedEvent { at_ms, event } = TimedEvent::from_bytes(value).map_err(name_key)?;
         Ok(Self { at_ms, revision: item.modified, event: E::from_bytes(&event).map_err(name_key)? })
