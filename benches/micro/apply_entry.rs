@@ -8,17 +8,17 @@ use sequor_state::{
     state_machine::StateMachine,
 };
 
-use crate::shared_workload::{effects, state_with_producer};
+use crate::shared_workload::{apply_appends, state_with_producer};
 
-const HEADER: EntryDataHeader = EntryDataHeader { level: FEATURE_LEVEL, log_time_ms: 1, wall_ms: 1 };
+const HEADER: EntryDataHeader = EntryDataHeader { feature_level: FEATURE_LEVEL, log_time_ms: 1, wall_ms: 1 };
 
 pub(crate) fn bench(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("apply");
     for (requests, records) in [(1, 1), (256, 1), (16, 100), (7, 1000)] {
         let (mut state, producer) = state_with_producer();
-        effects(&mut state, producer, 0, requests, records);
+        apply_appends(&mut state, producer, 0, requests, records);
         let applied = state.clone();
-        let next = effects(&mut state, producer, requests * records as u64, requests, records);
+        let next = apply_appends(&mut state, producer, requests * records as u64, requests, records);
         group.throughput(Throughput::Elements(requests));
         group.bench_function(format!("encode/{requests} x {records}"), |bencher| {
             bencher.iter(|| encode(HEADER, &next));
@@ -36,7 +36,7 @@ pub(crate) fn bench(criterion: &mut Criterion) {
 }
 
 fn apply_entry(mut state: StateMachine, entry: Bytes) -> StateMachine {
-    for effect in EntryEffectIter::open(entry).expect("the entry was just encoded") {
+    for effect in EntryEffectIter::from_entry_data(entry).expect("the entry was just encoded") {
         state
             .apply(&effect.expect("the entry was just encoded"))
             .expect("the effect was evaluated against this state");

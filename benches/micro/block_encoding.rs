@@ -26,15 +26,15 @@ pub(crate) fn bench(criterion: &mut Criterion) {
         let data = vec![Bytes::from(vec![0x5a; bytes]); entries];
         group.throughput(Throughput::Bytes(BLOCKS * (entries * bytes) as u64));
         group.bench_function(format!("{BLOCKS} blocks of/{entries} x {bytes}"), |bencher| {
-            let write_all = |log: &mut Log| (0..BLOCKS).for_each(|_| write(log, &data));
-            bencher.iter_batched_ref(log, write_all, BatchSize::PerIteration);
+            let write_all = |log: &mut Log| (0..BLOCKS).for_each(|_| append_durably(log, &data));
+            bencher.iter_batched_ref(open_null_log, write_all, BatchSize::PerIteration);
         });
     }
     group.finish();
 }
 
 /// Appends entries and runs the write path until they are durable.
-fn write(log: &mut Log, data: &[Bytes]) {
+fn append_durably(log: &mut Log, data: &[Bytes]) {
     let first = log.last_index() + 1;
     let entry =
         |(index, data): (u64, &Bytes)| Entry { index, term: 1, kind: EntryKind::Normal, data: data.clone() };
@@ -46,7 +46,7 @@ fn write(log: &mut Log, data: &[Bytes]) {
     }
 }
 
-fn log() -> Log {
+fn open_null_log() -> Log {
     let disk: Arc<dyn Disk> = Arc::new(NullDisk::default());
     BrokerIdentity::create(&*disk, &IDENTITY).expect("the fake disk cannot fail");
     let mut identity = BrokerIdentity::load(&*disk).expect("it was just written");
@@ -75,7 +75,7 @@ impl NullDisk {
 #[derive(Debug)]
 struct NullRegion {
     name: String,
-    bytes: u64,
+    size_bytes: u64,
 }
 
 impl Disk for NullDisk {
@@ -83,8 +83,13 @@ impl Disk for NullDisk {
         Ok(self.small_files().keys().cloned().collect())
     }
 
-    fn create(&self, name: &str, bytes: u64, _priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
-        Ok(Arc::new(NullRegion { name: name.into(), bytes }))
+    fn create(
+        &self,
+        name: &str,
+        size_bytes: u64,
+        _priority: &IoPriority,
+    ) -> io::Result<Arc<dyn FixedSizeFile>> {
+        Ok(Arc::new(NullRegion { name: name.into(), size_bytes }))
     }
 
     fn open(&self, _name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
@@ -118,7 +123,7 @@ impl FixedSizeFile for NullRegion {
     }
 
     fn bytes(&self) -> u64 {
-        self.bytes
+        self.size_bytes
     }
 
     fn write_at(&self, _position: u64, chunks: &[Bytes]) -> io::Result<()> {

@@ -3,7 +3,7 @@
 use criterion::{BatchSize, Criterion, Throughput};
 use sequor_state::state_machine::{EvaluationResult, Operation, StateMachine};
 
-use crate::shared_workload::{append, effects, state_with_producer};
+use crate::shared_workload::{append_operation, apply_appends, state_with_producer};
 
 /// Number of requests per measurement: as many as one event-loop iteration may handle.
 const REQUESTS: u64 = 256;
@@ -13,9 +13,9 @@ pub(crate) fn bench(criterion: &mut Criterion) {
     for records in [1_usize, 100] {
         // Fill the producer's deduplication window first, as in steady state.
         let (mut state, producer) = state_with_producer();
-        effects(&mut state, producer, 0, REQUESTS, records);
+        apply_appends(&mut state, producer, 0, REQUESTS, records);
         let first = REQUESTS * records as u64;
-        let next = |number| append(producer, first + number * records as u64, records, REQUESTS);
+        let next = |number| append_operation(producer, first + number * records as u64, records, REQUESTS);
         let requests: Vec<Operation> = (0..REQUESTS).map(next).collect();
         group.throughput(Throughput::Elements(REQUESTS));
         group.bench_function(format!("{REQUESTS} requests of/{records}"), |bencher| {

@@ -17,7 +17,8 @@ pub(crate) const VALUE_BYTES: usize = 128;
 
 /// Returns a state machine with one open producer, and that producer's ID.
 pub(crate) fn state_with_producer() -> (StateMachine, ProducerId) {
-    let member = Member { id: BrokerId(1), address: "localhost:7400".into(), certificate: [1; 32] };
+    let member =
+        Member { id: BrokerId(1), address: "localhost:7400".into(), certificate_fingerprint: [1; 32] };
     let initial_config = InitialClusterConfig::new(vec![member], ClusterWideSettings::default())
         .expect("one member is a cluster");
     let mut machine = StateMachine::new(&initial_config);
@@ -39,14 +40,19 @@ pub(crate) fn encoded_batch(producer: ProducerId, first: u64, records: usize) ->
 }
 
 /// Returns an append operation as the broker receives it.
-pub(crate) fn append(producer: ProducerId, first: u64, records: usize, in_flight: u64) -> Operation {
+pub(crate) fn append_operation(
+    producer: ProducerId,
+    first: u64,
+    records: usize,
+    in_flight: u64,
+) -> Operation {
     let batch = Batch::parse(encoded_batch(producer, first, records)).expect("the batch was just built");
     let first_unacked = Sequence(first.saturating_sub(in_flight * records as u64));
     Operation::Append(AppendOp::new(batch, first_unacked))
 }
 
 /// Evaluates and applies `requests` appends, and returns their effects.
-pub(crate) fn effects(
+pub(crate) fn apply_appends(
     machine: &mut StateMachine,
     producer: ProducerId,
     first: u64,
@@ -54,7 +60,7 @@ pub(crate) fn effects(
     records: usize,
 ) -> Vec<EntryEffect> {
     let write = |number: u64| {
-        let append = append(producer, first + number * records as u64, records, requests);
+        let append = append_operation(producer, first + number * records as u64, records, requests);
         let EvaluationResult::Write(effect) = machine.evaluate(&append) else {
             panic!("the append has the next sequence number")
         };

@@ -87,7 +87,7 @@ pub(crate) fn bench(criterion: &mut Criterion) {
     group.throughput(Throughput::Bytes(FILE_BYTES as u64));
     group.sample_size(10);
     group.bench_function("fill a segment with zeros", |bencher| {
-        let gone = || remove(&disk, "fill");
+        let gone = || remove_file(&disk, "fill");
         bencher.iter_batched(gone, |()| preallocate(&disk, "fill"), BatchSize::PerIteration);
     });
     group.finish();
@@ -110,11 +110,11 @@ fn bench_dir() -> tempfile::TempDir {
 
 /// Creates a zero-filled file the way the log creates a segment, replacing any file with that name.
 fn preallocate(disk: &MmapDisk, name: &str) -> Arc<dyn FixedSizeFile> {
-    remove(disk, name);
+    remove_file(disk, name);
     disk.create(name, FILE_BYTES as u64, &IoPriority::high()).expect("the disk has space for a segment")
 }
 
-fn remove(disk: &MmapDisk, name: &str) {
+fn remove_file(disk: &MmapDisk, name: &str) {
     match disk.remove(name) {
         Err(error) if error.kind() != ErrorKind::NotFound => panic!("cannot remove {name}: {error}"),
         Ok(()) | Err(_) => {}

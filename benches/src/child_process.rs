@@ -15,7 +15,7 @@ use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     io::Errno,
 };
-use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot_error};
 
 /// Timeout for a child process to become ready. It is long enough for three nodes of a system under comparison to start
 /// and elect a leader.
@@ -26,8 +26,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the error for a program that cannot be started.
-fn cannot_start(program: &str, error: io::Error) -> CliError {
-    cannot(format_args!("start {program}: is it installed and in PATH?"))(error)
+fn start_error(program: &str, error: io::Error) -> CliError {
+    cannot_error(format_args!("start {program}: is it installed and in PATH?"))(error)
 }
 
 /// A child process that exits when it is dropped, or when this process exits.
@@ -55,7 +55,7 @@ impl ChildProcess {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn();
-        let mut child = started.map_err(|error| cannot_start(&name, error))?;
+        let mut child = started.map_err(|error| start_error(&name, error))?;
         let output = BufReader::new(child.stdout.take().expect("stdout is piped"));
         Ok(Self { child, output, program: name })
     }
@@ -75,13 +75,13 @@ impl ChildProcess {
             let program = &self.program;
             if !is_readable(self.output.get_ref(), deadline.saturating_duration_since(Instant::now())) {
                 let text = format!("{program} was not ready within {} s", limit.as_secs());
-                return Err(CliExitCode::Error.because(text));
+                return Err(CliExitCode::Error.with_message(text));
             }
             // The buffer may hold a partial line. Consume nothing past the end of the line.
             let buffered = self.output.fill_buf().unwrap_or_default();
             let bytes = buffered.iter().position(|&byte| byte == b'\n').map_or(buffered.len(), |end| end + 1);
             if bytes == 0 {
-                return Err(CliExitCode::Error.because(format!(
+                return Err(CliExitCode::Error.with_message(format!(
                     "{program} exited before it was ready; see its stderr for the reason"
                 )));
             }
@@ -93,7 +93,7 @@ impl ChildProcess {
 
     /// Returns the process ID.
     #[must_use]
-    pub(crate) fn id(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 }
@@ -142,7 +142,7 @@ mod tests {
         let script = "echo ready; cat > /dev/null; exit 0";
         let mut child = ChildProcess::start("sh", ["-c", script], []).unwrap();
         assert_eq!(child.wait_until_ready().unwrap(), "ready");
-        let process = child.id();
+        let process = child.pid();
         drop(child);
         assert!(!std::path::Path::new(&format!("/proc/{process}")).exists());
     }

@@ -52,7 +52,7 @@ async fn allocate_sequentially(client: &Client, args: &IdsArgs) -> Result<(), Cl
         let next = allocator.next().await?;
         if let Some(last) = last.filter(|last| next <= *last) {
             return Err(
-                CliExitCode::Error.because(format!("IDs must increase, but {next} came after {last}"))
+                CliExitCode::Error.with_message(format!("IDs must increase, but {next} came after {last}"))
             );
         }
         last = Some(next);
@@ -67,7 +67,7 @@ async fn allocate_concurrently(client: &Client, args: &IdsArgs) -> Result<(), Cl
     for taken in callers.join_all().await {
         let number = taken?.start;
         if !numbers.insert(number) {
-            return Err(CliExitCode::Error.because(format!("ID {number} was allocated twice")));
+            return Err(CliExitCode::Error.with_message(format!("ID {number} was allocated twice")));
         }
     }
     Ok(())

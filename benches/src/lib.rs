@@ -76,8 +76,8 @@ enum Command {
 
 /// Parses the command line and runs the selected command. This is the entry point that `main.rs` calls.
 pub fn main() -> ExitCode {
-    sequor_cli::prepare_for_brokers();
-    let cli: Cli = match arg_parsing::read() {
+    sequor_cli::prepare_broker_logging();
+    let cli: Cli = match arg_parsing::parse_args() {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };

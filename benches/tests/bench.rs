@@ -13,18 +13,18 @@ use std::{
 use sequor_broker::testing::Cluster;
 use serde_json::Value;
 
-use crate::process_helpers::{is_ignored, lab};
+use crate::process_helpers::{is_signal_ignored, lab_command};
 
 /// Runs a benchmark with its own temporary directory, and asserts that it leaves no files behind.
-fn bench(args: &[&str]) -> Output {
+fn run_bench(args: &[&str]) -> Output {
     let dir = tempfile::tempdir().unwrap();
-    let output = lab().arg("bench").args(args).env("TMPDIR", dir.path()).output().unwrap();
+    let output = lab_command().arg("bench").args(args).env("TMPDIR", dir.path()).output().unwrap();
     assert!(output.status.success(), "{args:?}: {output:?}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "{args:?}: no files may be left");
     output
 }
 
-fn json(output: &Output) -> Value {
+fn parse_json_output(output: &Output) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"))
 }
 
@@ -43,8 +43,8 @@ fn sweep_reports_each_combination_and_writes_an_html_report() {
     let out = dir.path().join("out");
     let args = ["append", "--batch", "1,8,65536", "--in-flight", "1,4", "--seconds", "1", "-o", "json"];
     let args = [&args[..], &["--report", out.to_str().unwrap()], &SMALL_SEGMENTS].concat();
-    let output = bench(&args);
-    let report = json(&output);
+    let output = run_bench(&args);
+    let report = parse_json_output(&output);
     let results = report["results"].as_array().unwrap();
     assert_eq!(results.len(), 4, "{report}");
     assert_eq!(report["settings"]["skipped"].as_array().unwrap().len(), 1, "65,536 records fit no request");
@@ -90,14 +90,14 @@ fn sweep_reports_each_combination_and_writes_an_html_report() {
 #[test]
 fn results_so_far_are_printed_after_a_signal() {
     const SIGINT: u8 = 2;
-    if is_ignored(SIGINT.into()) {
+    if is_signal_ignored(SIGINT.into()) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
     // The sweep would take twenty seconds, but the test waits only for its first measurement.
     let in_flight: Vec<String> = (1..=20).map(|count| count.to_string()).collect();
     let args = ["bench", "append", "--brokers", "1", "--batch", "1", "--seconds", "1", "-o", "json"];
-    let mut sweep = lab()
+    let mut sweep = lab_command()
         .args(args)
         .args(["--in-flight", &in_flight.join(",")])
         .args(SMALL_SEGMENTS)
@@ -112,7 +112,7 @@ fn results_so_far_are_printed_after_a_signal() {
     let rest: Vec<_> = stderr.map(Result::unwrap).collect();
     let output = sweep.wait_with_output().unwrap();
     assert_eq!(output.status.signal(), Some(SIGINT.into()), "{rest:?}");
-    let report = json(&output);
+    let report = parse_json_output(&output);
     let measured = report["results"].as_array().unwrap().len();
     assert!((1..20).contains(&measured), "{report}");
     let warnings = report["warnings"].as_array().unwrap();
@@ -123,7 +123,7 @@ fn results_so_far_are_printed_after_a_signal() {
 #[test]
 fn open_loop_keeps_its_rate_and_latency_includes_the_round_trip() {
     let args = ["append", "--rate", "500", "--batch", "5", "--rtt", "10ms", "--seconds", "1", "-o", "csv"];
-    let output = bench(&[&args[..], &["--brokers", "1", "--remote-client"], &SMALL_SEGMENTS].concat());
+    let output = run_bench(&[&args[..], &["--brokers", "1", "--remote-client"], &SMALL_SEGMENTS].concat());
     let text = String::from_utf8(output.stdout).unwrap();
     let mut lines = text.lines();
     let head: Vec<_> = lines.next().unwrap().split(',').collect();
@@ -149,7 +149,7 @@ fn overloaded_open_loop_warns_and_ends_soon_after_its_window() {
     let args =
         ["append", "--rate", "1000000", "--batch", "1", "--size", "100", "--seconds", "1", "-o", "json"];
     let start = Instant::now();
-    let report = json(&bench(&[&args[..], &["--brokers", "1"], &SMALL_SEGMENTS].concat()));
+    let report = parse_json_output(&run_bench(&[&args[..], &["--brokers", "1"], &SMALL_SEGMENTS].concat()));
     assert!(start.elapsed() < Duration::from_secs(60), "the backlog must not be sent in full");
     let result = &report["results"][0];
     let unsent = result["unsent_requests"].as_u64().unwrap();
@@ -166,11 +166,11 @@ fn overloaded_open_loop_warns_and_ends_soon_after_its_window() {
 fn existing_cluster_is_measured_and_unavailable_metrics_are_null() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let cluster = runtime.block_on(Cluster::start(3)).unwrap();
-    let context = cluster.dir().context();
+    let context = cluster.dir().context_path();
     let run = |args: &[&str]| {
-        let output = lab().arg("--context").arg(&context).arg("bench").args(args).output().unwrap();
+        let output = lab_command().arg("--context").arg(&context).arg("bench").args(args).output().unwrap();
         assert!(output.status.success(), "{output:?}");
-        json(&output)
+        parse_json_output(&output)
     };
     let report =
         run(&["append", "--existing", "--batch", "10", "--in-flight", "2", "--seconds", "1", "-o", "json"]);
@@ -195,7 +195,7 @@ fn existing_cluster_is_measured_and_unavailable_metrics_are_null() {
 fn tail_consumers_read_the_whole_log() {
     let args =
         ["tail", "--consumers", "1,3", "--bytes", "1000000", "--size", "100", "--batch", "50", "-o", "json"];
-    let report = json(&bench(&[&args[..], &SMALL_SEGMENTS].concat()));
+    let report = parse_json_output(&run_bench(&[&args[..], &SMALL_SEGMENTS].concat()));
     let results = report["results"].as_array().unwrap();
     let consumers: Vec<_> = results.iter().map(|result| result["consumers"].as_u64().unwrap()).collect();
     assert_eq!(consumers, [1, 3]);
@@ -209,7 +209,7 @@ fn tail_consumers_read_the_whole_log() {
 #[test]
 fn stall_reports_per_window_statistics() {
     let args = ["stall", "--rate", "2000", "--batch", "10", "--size", "100", "--seconds", "2", "-o", "json"];
-    let report = json(&bench(&[&args[..], &SMALL_SEGMENTS].concat()));
+    let report = parse_json_output(&run_bench(&[&args[..], &SMALL_SEGMENTS].concat()));
     let windows = report["windows"].as_array().unwrap();
     assert_eq!(windows.len(), 20);
     let completed: u64 = windows.iter().map(|window| window["requests"].as_u64().unwrap()).sum();
@@ -238,7 +238,7 @@ fn invalid_arguments_are_rejected() {
         (&["append", "--rtt", "1ns"], "must be 0 or at least 1us"),
         (&["append", "--dir", "/no/such/disk"], "directory /no/such/disk does not exist: create it"),
     ] {
-        let output = lab().arg("bench").args(args).output().unwrap();
+        let output = lab_command().arg("bench").args(args).output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(2), "{args:?}: {stderr}");
         assert!(stderr.contains(expected), "{args:?}: {stderr}");
@@ -251,7 +251,7 @@ fn invalid_broker_config_fails_fast_with_the_brokers_reason() {
         let dir = tempfile::tempdir().unwrap();
         let args = ["bench", command, "--set", "election_ms=1"];
         let start = Instant::now();
-        let output = lab().args(args).env("TMPDIR", dir.path()).output().unwrap();
+        let output = lab_command().args(args).env("TMPDIR", dir.path()).output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(!output.status.success() && stderr.contains("exited unexpectedly"), "{command}: {stderr}");
         assert!(stderr.contains("election_ms"), "{command}: the broker's reason is shown: {stderr}");
@@ -268,7 +268,7 @@ fn unwritable_report_path_fails_before_measuring() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();
-    let output = lab().args(["bench", "append", "--report"]).arg(&file).output().unwrap();
+    let output = lab_command().args(["bench", "append", "--report"]).arg(&file).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(stderr.contains("cannot write the report"), "{stderr}");
@@ -279,7 +279,7 @@ fn unwritable_report_path_fails_before_measuring() {
 fn hol_blocking_runs_every_case() {
     let sizes = ["--keys", "50", "--transactions", "1", "--watchers", "2", "--values", "5", "--missed", "1"];
     let args = [&["hol-blocking", "--quick", "--reads", "2", "--waiters", "3"], &sizes[..]].concat();
-    let output = bench(&args);
+    let output = run_bench(&args);
     let text = String::from_utf8(output.stdout).unwrap();
     let rows: Vec<Vec<&str>> = text.lines().skip(1).map(|row| row.split_whitespace().collect()).collect();
     assert_eq!(rows.len(), 9, "{text}");

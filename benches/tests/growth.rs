@@ -4,16 +4,16 @@ use std::{env, fs, path::Path, process::Command};
 
 use serde_json::Value;
 
-use crate::process_helpers::lab;
+use crate::process_helpers::lab_command;
 
 /// Returns the directory with the programs of this build.
-fn programs() -> &'static Path {
+fn programs_dir() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_sequor-lab")).parent().unwrap()
 }
 
 #[test]
 fn growth_measures_every_row_and_deletes_its_files() {
-    let is_complete = ["sequor", "sequor-gateway"].iter().all(|name| programs().join(name).exists())
+    let is_complete = ["sequor", "sequor-gateway"].iter().all(|name| programs_dir().join(name).exists())
         && Command::new("etcd").arg("--version").output().is_ok();
     if !is_complete {
         assert!(
@@ -23,8 +23,11 @@ fn growth_measures_every_row_and_deletes_its_files() {
         return eprintln!("skipped: this test needs etcd and `cargo test --workspace`");
     }
     let temporary = tempfile::tempdir().unwrap();
-    let output =
-        lab().args(["growth", "--short", "-o", "json"]).env("TMPDIR", temporary.path()).output().unwrap();
+    let output = lab_command()
+        .args(["growth", "--short", "-o", "json"])
+        .env("TMPDIR", temporary.path())
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let rows = report["rows"].as_array().unwrap();
@@ -47,7 +50,7 @@ case "$*" in *"--point 2 "*) echo 1e9 ;; *) exit 9 ;; esac"#;
     shell.args(["-c", r#"echo "$0" > sequor-lab && chmod +x sequor-lab"#, script]).current_dir(dir.path());
     assert!(shell.status().unwrap().success());
 
-    let mut growth = lab();
+    let mut growth = lab_command();
     growth.args([
         "growth",
         "--short",

@@ -7,7 +7,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::process_helpers::lab;
+use crate::process_helpers::lab_command;
 
 /// Timeout for an expected event.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[test]
 fn null_log_removes_its_data_on_sigterm() {
     let data = tempfile::tempdir().unwrap();
-    let mut null = lab()
+    let mut null = lab_command()
         .args([
             "null-log",
             "run",

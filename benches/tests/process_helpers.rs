@@ -10,7 +10,7 @@ use std::{
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a command for `sequor-lab`, with all `SEQUOR_` environment variables removed.
-pub(crate) fn lab() -> Command {
+pub(crate) fn lab_command() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sequor-lab"));
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("SEQUOR_") {
@@ -21,7 +21,7 @@ pub(crate) fn lab() -> Command {
 }
 
 /// Returns whether this process ignores a signal, as under `nohup`. A child would inherit that and ignore it too.
-pub(crate) fn is_ignored(number: u32) -> bool {
+pub(crate) fn is_signal_ignored(number: u32) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
     u64::from_str_radix(mask.trim(), 16).unwrap() & 1 << (number - 1) != 0

@@ -5,7 +5,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use crate::process_helpers::{is_ignored, wait_for};
+use crate::process_helpers::{is_signal_ignored, wait_for};
 
 fn simulate(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_sequor-lab")).arg("simulate").args(args).output().unwrap()
@@ -83,7 +83,7 @@ fn cpu_ticks(running: &Child) -> u64 {
 
 #[test]
 fn sigterm_prints_the_results_so_far() {
-    if is_ignored(15) {
+    if is_signal_ignored(15) {
         return;
     }
     let mut command = Command::new(env!("CARGO_BIN_EXE_sequor-lab"));

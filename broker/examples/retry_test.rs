@@ -1,7 +1,7 @@
 //! Shows how to test that your retry code writes each event exactly once, even if a response is lost or the leader or
 //! the program crashes.
 //!
-//! The code under test is [`ship`]. The rest is its test, which you can copy into your own `tests/`.
+//! The code under test is [`ship_events`]. The rest is its test, which you can copy into your own `tests/`.
 //!
 //! ```text
 //! cargo test -p sequor-broker --example retry_test
@@ -37,16 +37,16 @@ enum ShipError {
 /// An event's index in the list is its sequence number. After an attempt with an unknown outcome, the next attempt
 /// reads the producer's next sequence number, so it neither duplicates nor skips an event. This relies on
 /// `keep_sequence`, with which no sequence number is ever aborted.
-async fn ship(client: &Client, events: &[String]) -> Result<(), ShipError> {
+async fn ship_events(client: &Client, events: &[String]) -> Result<(), ShipError> {
     for _ in 1..ATTEMPTS_MAX {
-        if attempt(client, events).await.is_ok() {
+        if try_ship_events(client, events).await.is_ok() {
             return Ok(());
         }
     }
-    attempt(client, events).await
+    try_ship_events(client, events).await
 }
 
-async fn attempt(client: &Client, events: &[String]) -> Result<(), ShipError> {
+async fn try_ship_events(client: &Client, events: &[String]) -> Result<(), ShipError> {
     let producer = client.producer(NAME).keep_sequence().request_timeout(ATTEMPT_TIMEOUT).open().await?;
     let written = producer.initial_state().next.0;
     for event in events.iter().skip(written as usize) {
@@ -57,7 +57,7 @@ async fn attempt(client: &Client, events: &[String]) -> Result<(), ShipError> {
 
 /// Tests an event that is written, but whose response is lost. The outcome is unknown, and the next attempt must not
 /// write the event again.
-async fn lost_response() -> Result<(), Box<dyn Error>> {
+async fn test_lost_response() -> Result<(), Box<dyn Error>> {
     let events = events();
     let cluster = Cluster::start(1).await?;
     let client = Client::connect(&cluster.client_config()).await?;
@@ -66,7 +66,7 @@ async fn lost_response() -> Result<(), Box<dyn Error>> {
         wait_for_some_events(&cluster).await?;
         cluster.drop_replies(broker, true)
     };
-    let (attempted, muted) = tokio::join!(attempt(&client, &events), mute);
+    let (attempted, muted) = tokio::join!(try_ship_events(&client, &events), mute);
     muted?;
     assert!(
         matches!(&attempted, Err(ShipError::Append(error)) if error.outcome().is_unknown()),
@@ -74,13 +74,13 @@ async fn lost_response() -> Result<(), Box<dyn Error>> {
     );
 
     cluster.drop_replies(broker, false)?;
-    ship(&client, &events).await?;
+    ship_events(&client, &events).await?;
     assert_exactly_once(&client, &events).await?;
     Ok(cluster.stop().await?)
 }
 
 /// Tests a leader crash, which must only delay the appends.
-async fn leader_crash() -> Result<(), Box<dyn Error>> {
+async fn test_leader_crash() -> Result<(), Box<dyn Error>> {
     let events = events();
     let cluster = Cluster::start(3).await?;
     let client = Client::connect(&cluster.client_config()).await?;
@@ -89,7 +89,7 @@ async fn leader_crash() -> Result<(), Box<dyn Error>> {
         wait_for_some_events(&cluster).await?;
         cluster.kill(leader).await
     };
-    let (shipped, killed) = tokio::join!(ship(&client, &events), kill);
+    let (shipped, killed) = tokio::join!(ship_events(&client, &events), kill);
     killed?;
     shipped?;
     assert_exactly_once(&client, &events).await?;
@@ -97,18 +97,18 @@ async fn leader_crash() -> Result<(), Box<dyn Error>> {
 }
 
 /// Tests a crash and restart of the writing program.
-async fn program_crash() -> Result<(), Box<dyn Error>> {
+async fn test_program_crash() -> Result<(), Box<dyn Error>> {
     let events = events();
     let cluster = Cluster::start(1).await?;
     let client = Client::connect(&cluster.client_config()).await?;
     tokio::select! {
-        shipped = ship(&client, &events) => panic!("the program should have been interrupted: {shipped:?}"),
+        shipped = ship_events(&client, &events) => panic!("the program should have been interrupted: {shipped:?}"),
         reached = wait_for_some_events(&cluster) => reached?,
     }
     drop(client);
 
     let client = Client::connect(&cluster.client_config()).await?;
-    ship(&client, &events).await?;
+    ship_events(&client, &events).await?;
     assert_exactly_once(&client, &events).await?;
     Ok(cluster.stop().await?)
 }
@@ -134,11 +134,11 @@ async fn assert_exactly_once(client: &Client, events: &[String]) -> Result<(), B
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
-    lost_response().await?;
+    test_lost_response().await?;
     println!("lost response: every event was written exactly once");
-    leader_crash().await?;
+    test_leader_crash().await?;
     println!("leader crash:  every event was written exactly once");
-    program_crash().await?;
+    test_program_crash().await?;
     println!("program crash: every event was written exactly once");
     Ok(())
 }
@@ -149,16 +149,16 @@ mod tests {
 
     #[tokio::test]
     async fn ships_each_event_once_when_a_response_is_lost() -> Result<(), Box<dyn Error>> {
-        lost_response().await
+        test_lost_response().await
     }
 
     #[tokio::test]
     async fn ships_each_event_once_when_the_leader_crashes() -> Result<(), Box<dyn Error>> {
-        leader_crash().await
+        test_leader_crash().await
     }
 
     #[tokio::test]
     async fn ships_each_event_once_when_the_program_crashes() -> Result<(), Box<dyn Error>> {
-        program_crash().await
+        test_program_crash().await
     }
 }

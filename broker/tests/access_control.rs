@@ -20,7 +20,7 @@ use crate::manual_cluster::*;
 const CLIENT: &str = "billing";
 
 /// Returns a transaction with an idempotency key. Each transaction needs a different `number`.
-pub(crate) fn transact(number: u8, ops: Vec<Op>) -> Request {
+pub(crate) fn txn_request(number: u8, ops: Vec<Op>) -> Request {
     Request::Txn(TxnRequest {
         producer: ProducerId(0),
         epoch: Epoch(0),
@@ -34,7 +34,7 @@ pub(crate) fn transact(number: u8, ops: Vec<Op>) -> Request {
     })
 }
 
-fn session(instance: u8) -> Request {
+fn open_session_request(instance: u8) -> Request {
     let instance = Instance([instance; 16]);
     Request::OpenSession(OpenSessionRequest {
         instance,
@@ -45,25 +45,25 @@ fn session(instance: u8) -> Request {
 }
 
 /// Returns every operation, with an ACL rule that allows it. `producer` has the name `billing/eu`.
-fn operations(producer: ProducerId) -> Vec<(Request, &'static str)> {
+fn requests_with_rules(producer: ProducerId) -> Vec<(Request, &'static str)> {
     let (epoch, sequence) = (Epoch(1), Sequence(0));
     let keys = || KeyRange::prefix("invoices/");
     let change = ChangeMemberRequest { member: BrokerId(9), change: MemberChange::TransferLeadership };
     vec![
-        (open("billing/eu"), "append producer:billing/eu"),
-        (append(producer, 0, "x"), "append producer:billing/*"),
+        (open_request("billing/eu"), "append producer:billing/eu"),
+        (append_request(producer, 0, "x"), "append producer:billing/*"),
         (ResolveRequest { producer, epoch, sequence, abort: false }.into(), "append producer:billing/*"),
         (AnnotateRequest { producer, note: "note".into() }.into(), "append producer:billing/*"),
         (RetireRequest { producer, epoch: Epoch(7), delete: false }.into(), "append producer:billing/*"),
         (ListProducersRequest { from: String::new(), limit: 9 }.into(), "read state"),
-        (session(1), "read log"),
+        (open_session_request(1), "read log"),
         (KeepAliveRequest { sessions: vec![producer] }.into(), "append producer:billing/*"),
         (RevokeRequest { session: producer }.into(), "append producer:billing/*"),
         (
             ListLeasesRequest { from: ProducerId(0), limit: 9, keys_from: Bytes::new(), keys: 9 }.into(),
             "read state",
         ),
-        (transact(1, vec![Op::put("invoices/1", "x")]), "write keys:invoices/"),
+        (txn_request(1, vec![Op::put("invoices/1", "x")]), "write keys:invoices/"),
         (RangeRequest { query: RangeQuery::new(keys()), history: false }.into(), "read keys:invoices/"),
         (WatchQuery::new(keys()).into(), "read keys:"),
         (RetainRequest { oldest: None, history_ms: Some(1000) }.into(), "admin"),
@@ -101,7 +101,7 @@ fn is_rejected(response: &Option<Response>) -> bool {
 #[test]
 fn every_operation_requires_an_acl_rule_except_for_the_administrator() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("billing/eu");
+    let producer = cluster.open_producer("billing/eu");
     // Test a direct connection, and one through a gateway.
     let clients = [None, Some(CLIENT)].map(|impersonates| {
         cluster
@@ -109,21 +109,22 @@ fn every_operation_requires_an_acl_rule_except_for_the_administrator() {
             .register_client(if impersonates.is_some() { "admin" } else { CLIENT }, impersonates)
             .unwrap()
     });
-    let mut names: Vec<_> = operations(producer).iter().map(|(request, _)| request.name()).collect();
+    let mut names: Vec<_> = requests_with_rules(producer).iter().map(|(request, _)| request.name()).collect();
     names.dedup();
     let all: Vec<_> = OPERATIONS.iter().map(|(name, _)| *name).collect();
     assert_eq!(names, all, "this test must cover every operation");
     let mut number = 50;
     let mut change = |cluster: &mut ManualCluster, op| {
         number += 1;
-        let changed = response_to(cluster, ClientId::default(), transact(number, vec![op]));
+        let changed = response_to(cluster, ClientId::default(), txn_request(number, vec![op]));
         assert!(matches!(changed, Some(Response::Txn(_))), "{changed:?}");
     };
     // `unrestricted` requests are allowed for every client; `need_any_rule` requests require at least one ACL rule.
     let (unrestricted, need_any_rule) =
         (["GetStatus", "ListMembers"], ["OpenSession", "ListFences", "GetEnd"]);
-    let cases =
-        clients.into_iter().flat_map(|client| operations(producer).into_iter().map(move |one| (client, one)));
+    let cases = clients
+        .into_iter()
+        .flat_map(|client| requests_with_rules(producer).into_iter().map(move |one| (client, one)));
     for (client, (request, rule)) in cases {
         let name = request.name();
         let rule: AclRule = rule.parse().unwrap();
@@ -131,10 +132,10 @@ fn every_operation_requires_an_acl_rule_except_for_the_administrator() {
         let is_unrestricted = unrestricted.contains(&name);
         assert_eq!(is_rejected(&send_as(&mut cluster, client)), !is_unrestricted, "{name} without a rule");
         let other: AclRule = "read keys:other/".parse().unwrap();
-        change(&mut cluster, Op::put(other.key(CLIENT), ""));
+        change(&mut cluster, Op::put(other.storage_key(CLIENT), ""));
         let is_allowed = is_unrestricted || need_any_rule.contains(&name);
         assert_eq!(is_rejected(&send_as(&mut cluster, client)), !is_allowed, "{name} with another rule");
-        change(&mut cluster, Op::put(rule.key(CLIENT), ""));
+        change(&mut cluster, Op::put(rule.storage_key(CLIENT), ""));
         let allowed = send_as(&mut cluster, client);
         assert!(!is_rejected(&allowed), "{name} with `{rule}`: {allowed:?}");
         let is_unknown = matches!(allowed, Some(Response::Rejected(Rejection::Unsupported { .. })));
@@ -150,24 +151,24 @@ fn every_operation_requires_an_acl_rule_except_for_the_administrator() {
 }
 
 /// Grants an ACL rule to `CLIENT`.
-fn allow(cluster: &mut ManualCluster, number: u8, rule: &str) {
-    let key = rule.parse::<AclRule>().unwrap().key(CLIENT);
-    cluster.call(transact(number, vec![Op::put(key, "")]));
+fn grant_rule(cluster: &mut ManualCluster, number: u8, rule: &str) {
+    let key = rule.parse::<AclRule>().unwrap().storage_key(CLIENT);
+    cluster.call(txn_request(number, vec![Op::put(key, "")]));
 }
 
 #[test]
 fn client_without_rules_cannot_write_entries_or_renew_leases() {
     let mut cluster = ManualCluster::with_leader();
     let client = cluster.core(1).register_client(CLIENT, None).unwrap();
-    let rejected = cluster.call_as(client, transact(1, Vec::new()));
+    let rejected = cluster.call_as(client, txn_request(1, Vec::new()));
     assert!(is_rejected(&Some(rejected.clone())), "a transaction that touches nothing: {rejected:?}");
-    allow(&mut cluster, 2, "lock deploy");
-    let Response::OpenSession(own) = cluster.call_as(client, session(1)) else {
+    grant_rule(&mut cluster, 2, "lock deploy");
+    let Response::OpenSession(own) = cluster.call_as(client, open_session_request(1)) else {
         panic!("the client has a rule")
     };
     let keep_alive = || Request::from(KeepAliveRequest { sessions: vec![own.id] });
     assert!(!is_rejected(&Some(cluster.call_as(client, keep_alive()))));
-    cluster.call(transact(3, vec![Op::delete(kinds::ACL_RULE.all())]));
+    cluster.call(txn_request(3, vec![Op::delete(kinds::ACL_RULE.all())]));
     assert!(
         is_rejected(&Some(cluster.call_as(client, keep_alive()))),
         "a revoked client cannot keep its lock"
@@ -182,21 +183,21 @@ fn client_without_rules_cannot_write_entries_or_renew_leases() {
 fn read_only_client_cannot_write_fence_reports() {
     let mut cluster = ManualCluster::with_leader();
     let client = cluster.core(1).register_client(CLIENT, None).unwrap();
-    let note = |number| transact(number, vec![Op::put(&b"\0fence\0removal\0last\0"[..], "a note")]);
-    allow(&mut cluster, 1, "read log");
+    let note = |number| txn_request(number, vec![Op::put(&b"\0fence\0removal\0last\0"[..], "a note")]);
+    grant_rule(&mut cluster, 1, "read log");
     assert!(is_rejected(&Some(cluster.call_as(client, note(2)))));
-    allow(&mut cluster, 3, "lock deploy");
+    grant_rule(&mut cluster, 3, "lock deploy");
     assert!(!is_rejected(&Some(cluster.call_as(client, note(4)))));
 }
 
 #[test]
 fn forbidden_keys_cannot_be_read_or_changed_indirectly() {
     let mut cluster = ManualCluster::with_leader();
-    let Response::OpenSession(foreign) = cluster.call(session(1)) else {
+    let Response::OpenSession(foreign) = cluster.call(open_session_request(1)) else {
         panic!("the administrator may open a session")
     };
-    cluster.call(transact(1, vec![Op::put("secret", "x"), Op::put("own/1", "x")]));
-    allow(&mut cluster, 2, "write keys:own/");
+    cluster.call(txn_request(1, vec![Op::put("secret", "x"), Op::put("own/1", "x")]));
+    grant_rule(&mut cluster, 2, "write keys:own/");
     let client = cluster.core(1).register_client(CLIENT, None).unwrap();
     let secret = || KeyRange::one("secret");
     let all = || KeyRange::between("own/4", "z");
@@ -206,11 +207,11 @@ fn forbidden_keys_cannot_be_read_or_changed_indirectly() {
         Compare::Version(all(), CompareOp::Equal, 1),
         Compare::Lease(secret(), CompareOp::Equal, LeaseId(0)),
     ];
-    let comparing = compares.into_iter().map(|compare| match transact(3, vec![own()]) {
+    let comparing = compares.into_iter().map(|compare| match txn_request(3, vec![own()]) {
         Request::Txn(txn) => TxnRequest { when: vec![compare], ..txn }.into(),
         other => other,
     });
-    let rule = "admin".parse::<AclRule>().unwrap().key(CLIENT);
+    let rule = "admin".parse::<AclRule>().unwrap().storage_key(CLIENT);
     let ops = [
         Op::get(RangeQuery::new(all()).keys_only().with_count()),
         Op::delete(all()).with_previous(),
@@ -221,7 +222,7 @@ fn forbidden_keys_cannot_be_read_or_changed_indirectly() {
         Op::Unfence(FenceScope::Prefix("secret".into())),
         Op::Fence { scope: FenceScope::Prefix("own/".into()), lease: foreign.id.into() },
     ];
-    let ops = ops.into_iter().map(|op| transact(4, vec![Op::put("own/3", "x"), op]));
+    let ops = ops.into_iter().map(|op| txn_request(4, vec![Op::put("own/3", "x"), op]));
     let reads = [
         RangeRequest { query: RangeQuery::new(secret()).at(Revision(1)), history: false }.into(),
         RangeRequest { query: RangeQuery::new(secret()), history: true }.into(),
@@ -237,7 +238,7 @@ fn forbidden_keys_cannot_be_read_or_changed_indirectly() {
             );
         assert!(is_rejected, "{request:?}: {response:?}");
     }
-    assert!(!is_rejected(&response_to(&mut cluster, client, transact(5, vec![own()]))));
+    assert!(!is_rejected(&response_to(&mut cluster, client, txn_request(5, vec![own()]))));
 }
 
 #[test]
@@ -247,7 +248,7 @@ fn client_without_rules_has_a_connection_limit() {
         cluster.core(1).register_client(CLIENT, None).unwrap();
     }
     assert!(matches!(cluster.core(1).register_client(CLIENT, None), Err(Rejection::QuotaExceeded { .. })));
-    allow(&mut cluster, 1, "read log");
+    grant_rule(&mut cluster, 1, "read log");
     cluster.core(1).register_client(CLIENT, None).unwrap();
 }
 
@@ -256,11 +257,11 @@ fn rule_revocation_takes_effect_within_one_event_loop_iteration() {
     let mut cluster = ManualCluster::with_leader();
     let client = cluster.core(1).register_client(CLIENT, None).unwrap();
     let rule: AclRule = "write keys:a".parse().unwrap();
-    cluster.call(transact(1, vec![Op::put(rule.key(CLIENT), "")]));
-    let write = |number| transact(number, vec![Op::put("a", "x")]);
+    cluster.call(txn_request(1, vec![Op::put(rule.storage_key(CLIENT), "")]));
+    let write = |number| txn_request(number, vec![Op::put("a", "x")]);
     let request_ids = [
         cluster.send_as(client, write(2)),
-        cluster.send(transact(3, vec![Op::delete(KeyRange::one(rule.key(CLIENT)))])),
+        cluster.send(txn_request(3, vec![Op::delete(KeyRange::one(rule.storage_key(CLIENT)))])),
         cluster.send_as(client, write(4)),
     ];
     cluster.run_until_idle();
@@ -278,9 +279,9 @@ fn gateway_impersonates_only_the_principals_granted_to_it() {
     let mut change = |cluster: &mut ManualCluster, rule: &str, client: &str, is_granted: bool| {
         number += 1;
         let rule: AclRule = rule.parse().unwrap();
-        let key = rule.key(client);
+        let key = rule.storage_key(client);
         let op = if is_granted { Op::put(key, "") } else { Op::delete(KeyRange::one(key)) };
-        cluster.call(transact(number, vec![op]));
+        cluster.call(txn_request(number, vec![op]));
     };
     let read = |cluster: &mut ManualCluster, client: &str| {
         let client = cluster.core(1).register_client("gateway", Some(client)).unwrap();
@@ -322,7 +323,7 @@ fn gateway_impersonates_only_the_principals_granted_to_it() {
 fn requests_of_a_disconnected_client_are_rejected() {
     let mut cluster = ManualCluster::with_leader();
     let rule: AclRule = "read keys:a".parse().unwrap();
-    cluster.call(transact(1, vec![Op::put(rule.key(CLIENT), "")]));
+    cluster.call(txn_request(1, vec![Op::put(rule.storage_key(CLIENT), "")]));
     let client = cluster.core(1).register_client(CLIENT, None).unwrap();
     let read = || Request::from(RangeRequest { query: RangeQuery::new(KeyRange::one("a")), history: false });
     assert!(!is_rejected(&Some(cluster.call_as(client, read()))));
@@ -335,10 +336,10 @@ fn a_session_belongs_to_the_certificate_that_opened_it() {
     let mut cluster = ManualCluster::with_leader();
     let [one, other] = ["billing", "shipping"].map(|name| {
         let rule: AclRule = "append log".parse().unwrap();
-        cluster.call(transact(name.len() as u8, vec![Op::put(rule.key(name), "")]));
+        cluster.call(txn_request(name.len() as u8, vec![Op::put(rule.storage_key(name), "")]));
         cluster.core(1).register_client(name, None).unwrap()
     });
-    let mut open_session = |client| match cluster.call_as(client, session(5)) {
+    let mut open_session = |client| match cluster.call_as(client, open_session_request(5)) {
         Response::OpenSession(producer) => producer.id,
         rejected => panic!("{rejected:?}"),
     };
@@ -346,7 +347,7 @@ fn a_session_belongs_to_the_certificate_that_opened_it() {
     assert_ne!(own, foreign, "the same instance id gives two clients two sessions");
     assert_eq!(open_session(one), own);
     for request in [
-        append(own, 0, "x"),
+        append_request(own, 0, "x"),
         KeepAliveRequest { sessions: vec![own] }.into(),
         RevokeRequest { session: own }.into(),
     ] {
@@ -356,7 +357,7 @@ fn a_session_belongs_to_the_certificate_that_opened_it() {
     // All clients of one gateway may renew the sessions that it has opened, because etcd's leases have no owner.
     let [one, other] =
         ["billing", "shipping"].map(|name| cluster.core(1).register_client("admin", Some(name)).unwrap());
-    let shared = match cluster.call_as(one, session(6)) {
+    let shared = match cluster.call_as(one, open_session_request(6)) {
         Response::OpenSession(producer) => producer.id,
         rejected => panic!("{rejected:?}"),
     };
@@ -364,7 +365,7 @@ fn a_session_belongs_to_the_certificate_that_opened_it() {
 }
 
 /// Returns the audit log as principal, action and object.
-fn audit(cluster: &mut ManualCluster) -> Vec<[String; 3]> {
+fn read_audit_log(cluster: &mut ManualCluster) -> Vec<[String; 3]> {
     let (mut all, mut next) = (Vec::new(), Some(RangeQuery::new(kinds::AUDIT_ENTRY.all())));
     while let Some(query) = next {
         let request = RangeRequest { query: query.clone(), history: false };
@@ -389,37 +390,37 @@ fn audit(cluster: &mut ManualCluster) -> Vec<[String; 3]> {
 fn audit_log_records_each_change_once() {
     let mut cluster = ManualCluster::with_leader();
     let (billing, producer) =
-        (cluster.core(1).register_client("billing", None).unwrap(), cluster.open("billing/eu"));
-    let rule = |rule: &str| rule.parse::<AclRule>().unwrap().key("billing");
+        (cluster.core(1).register_client("billing", None).unwrap(), cluster.open_producer("billing/eu"));
+    let rule = |rule: &str| rule.parse::<AclRule>().unwrap().storage_key("billing");
     let schedule = b"\0cron\0definition\0nightly\0";
-    let grant = transact(1, vec![Op::put(rule("admin"), ""), Op::put("an ordinary key", "")]);
+    let grant = txn_request(1, vec![Op::put(rule("admin"), ""), Op::put("an ordinary key", "")]);
     // A duplicate gets a response, but writes nothing.
     cluster.call(grant.clone());
     cluster.call(grant);
-    cluster.call(transact(2, vec![Op::put(rule("admin"), "")]));
-    cluster.call_as(billing, append(producer, 0, "x"));
+    cluster.call(txn_request(2, vec![Op::put(rule("admin"), "")]));
+    cluster.call_as(billing, append_request(producer, 0, "x"));
     for _ in 0..2 {
         cluster.call_as(billing, TrimRequest { before: Offset(1), reclaim_now: true }.into());
         cluster.call_as(billing, RetireRequest { producer, epoch: Epoch(1), delete: false }.into());
     }
     let change = MemberChange::Add { address: "new:7400".into(), certificate: [9; 32], replaces: None };
     cluster.call_as(billing, ChangeMemberRequest { member: BrokerId(4), change }.into());
-    cluster.call_as(billing, transact(3, vec![Op::put(&schedule[..], "a command")]));
-    cluster.call_as(billing, transact(4, vec![Op::delete(KeyRange::prefix("\0cron\0"))]));
+    cluster.call_as(billing, txn_request(3, vec![Op::put(&schedule[..], "a command")]));
+    cluster.call_as(billing, txn_request(4, vec![Op::delete(KeyRange::prefix("\0cron\0"))]));
     for owner in [billing, ClientId::default()] {
-        let Response::OpenSession(opened) = cluster.call_as(owner, session(7)) else {
+        let Response::OpenSession(opened) = cluster.call_as(owner, open_session_request(7)) else {
             panic!("the client may open a session")
         };
         cluster.call_as(billing, RevokeRequest { session: opened.id }.into());
     }
-    cluster.call(transact(5, vec![Op::put("cron *".parse::<AclRule>().unwrap().key("shop"), "")]));
+    cluster.call(txn_request(5, vec![Op::put("cron *".parse::<AclRule>().unwrap().storage_key("shop"), "")]));
     let through_gateway = cluster.core(1).register_client("admin", Some("shop")).unwrap();
-    cluster.call_as(through_gateway, transact(6, vec![Op::put(&schedule[..], "a command")]));
-    cluster.call(transact(7, vec![Op::delete(kinds::ACL_RULE.all())]));
+    cluster.call_as(through_gateway, txn_request(6, vec![Op::put(&schedule[..], "a command")]));
+    cluster.call(txn_request(7, vec![Op::delete(kinds::ACL_RULE.all())]));
     let rejected = cluster.call_as(billing, TrimRequest { before: Offset(1), reclaim_now: true }.into());
     assert!(is_rejected(&Some(rejected)));
 
-    let found = audit(&mut cluster);
+    let found = read_audit_log(&mut cluster);
     let lease = found[6][2].clone();
     let expected = [
         ["admin", "rule granted", "billing: admin"],
@@ -435,7 +436,7 @@ fn audit_log_records_each_change_once() {
         ["admin", "rule revoked", "shop: cron *"],
     ];
     assert_eq!(found, expected);
-    cluster.converge();
+    cluster.run_until_converged();
     let hashes = [1, 2, 3].map(|id| cluster.core(id).state().hash());
     assert_eq!(hashes, [hashes[0]; 3], "all brokers have the same audit log");
 }
@@ -446,17 +447,17 @@ fn audit_log_is_bounded_and_read_only() {
     for number in 0..=AUDIT_ENTRIES_MAX / 50 {
         let schedules = (0..50).map(|at| format!("\0cron\0definition\0{number}/{at}\0"));
         let id = IdempotencyKey { id: (number as u128 + 1).to_le_bytes(), until_ms: 60_000 };
-        let Request::Txn(txn) = transact(0, schedules.map(|key| Op::put(key, "")).collect()) else {
+        let Request::Txn(txn) = txn_request(0, schedules.map(|key| Op::put(key, "")).collect()) else {
             unreachable!("`transact` returns a transaction")
         };
         cluster.call(TxnRequest { idempotency_key: Some(id), ..txn }.into());
     }
-    let found = audit(&mut cluster);
+    let found = read_audit_log(&mut cluster);
     assert_eq!((found.len(), &*found[0][2]), (AUDIT_ENTRIES_MAX, "cron 1/0"), "the oldest ones are gone");
     for op in
         [Op::put(kinds::AUDIT_ENTRY.key("x"), ""), Op::delete(KeyRange::between(&b"\0"[..], &b"\x01"[..]))]
     {
-        let rejected = cluster.call_immediate(transact(1, vec![op]));
+        let rejected = cluster.call_immediate(txn_request(1, vec![op]));
         assert_eq!(rejected, Response::Rejected(Rejection::Malformed { what: InvalidRequestPart::Audit }));
     }
 }

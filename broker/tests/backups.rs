@@ -16,7 +16,7 @@ use tokio::time::sleep;
 const LONGER_THAN_THE_LEASE: Duration = Duration::from_secs(90);
 
 /// Appends 6 MB: three segments, and enough entries for two checkpoints.
-async fn append(client: &Client) {
+async fn append_three_segments(client: &Client) {
     let producer = client.producer("load").open().await.unwrap();
     // With uneven sizes, some of the ranges that a backup requests do not fit a response.
     for number in 0..130 {
@@ -31,12 +31,12 @@ async fn replace_records(client: &Client) {
     // The audit entry of the trim must not keep the log as key history.
     let kv = client.kv();
     kv.compact(kv.revision().await.unwrap().0).await.unwrap();
-    append(client).await;
+    append_three_segments(client).await;
 }
 
 async fn client_of_trimmed_log(cluster: &SimulatedCluster) -> Client {
     let client = cluster.client().await.unwrap();
-    append(&client).await;
+    append_three_segments(&client).await;
     replace_records(&client).await;
     assert!(first_index(&client).await > 1);
     client
@@ -51,20 +51,20 @@ async fn first_index(client: &Client) -> u64 {
 }
 
 /// Reads a backup to its end, and verifies its checkpoint and the chained checksums of its log.
-pub(crate) async fn finish(backup: &mut BackupStream) -> Result<(), BackupError> {
+pub(crate) async fn read_and_verify_backup(backup: &mut BackupStream) -> Result<(), BackupError> {
     let mut file = Vec::new();
     while let Some(bytes) = backup.next().await? {
         file.extend_from_slice(&bytes);
     }
     let mut reader = BackupFileReader::open(&file[..]).unwrap();
-    let (index, term, chain) = reader.metadata().prev_entry;
-    let mut last = EntryId { index, term, chain };
+    let (index, term, chained_crc) = reader.metadata().prev_entry;
+    let mut last = EntryId { index, term, chained_crc };
     let mut state = Vec::new();
     while let Some(part) = reader.next().unwrap() {
         match part {
             BackupFilePart::State(chunk) => state.extend_from_slice(&chunk),
             BackupFilePart::Log(entries) => {
-                last = deserialize_entries(last, &entries).unwrap().iter().fold(last, EntryId::advance);
+                last = deserialize_entries(last, &entries).unwrap().iter().fold(last, EntryId::successor);
             }
         }
     }
@@ -77,14 +77,14 @@ pub(crate) async fn finish(backup: &mut BackupStream) -> Result<(), BackupError>
 fn stalled_backup_survives_trims_another_backup_and_the_loss_of_its_source() {
     simulate(1, 3, async |cluster| {
         let client = client_of_trimmed_log(&cluster).await;
-        let mut backup = client.backup().await.unwrap();
+        let mut backup = client.cluster().backup().await.unwrap();
         assert_ne!(backup.source(), cluster.leader().await.unwrap());
-        finish(&mut client.backup().await.unwrap()).await.unwrap();
+        read_and_verify_backup(&mut client.cluster().backup().await.unwrap()).await.unwrap();
         cluster.break_connections();
         sleep(LONGER_THAN_THE_LEASE).await;
         replace_records(&client).await;
         cluster.kill(backup.source()).unwrap();
-        finish(&mut backup).await.unwrap();
+        read_and_verify_backup(&mut backup).await.unwrap();
     });
 }
 
@@ -92,10 +92,10 @@ fn stalled_backup_survives_trims_another_backup_and_the_loss_of_its_source() {
 fn finished_and_dropped_backups_release_the_log() {
     simulate(2, 3, async |cluster| {
         let client = client_of_trimmed_log(&cluster).await;
-        let mut finished = client.backup().await.unwrap();
-        finish(&mut finished).await.unwrap();
+        let mut finished = client.cluster().backup().await.unwrap();
+        read_and_verify_backup(&mut finished).await.unwrap();
         let other = cluster.client().await.unwrap();
-        drop(other.backup().await.unwrap());
+        drop(other.cluster().backup().await.unwrap());
         other.close_without_flush().await;
         // The first round relocates the audit entries of earlier trims.
         replace_records(&client).await;
@@ -109,12 +109,12 @@ fn backup_that_has_lost_its_hold_reports_the_trim() {
     simulate(3, 3, async |cluster| {
         let client = client_of_trimmed_log(&cluster).await;
         let process = cluster.process();
-        let mut backup = process.client().await.unwrap().backup().await.unwrap();
+        let mut backup = process.client().await.unwrap().cluster().backup().await.unwrap();
         process.cut_off();
         sleep(LONGER_THAN_THE_LEASE).await;
         replace_records(&client).await;
         process.reconnect();
-        let error = finish(&mut backup).await.unwrap_err();
+        let error = read_and_verify_backup(&mut backup).await.unwrap_err();
         assert!(matches!(error, BackupError::LogTrimmed { .. }), "{error}");
     });
 }
@@ -128,17 +128,17 @@ fn large_checkpoint_comes_from_one_broker_whenever_a_broker_stops() {
             let transaction = keys.fold(Transaction::new(), Transaction::then);
             client.kv().transact(transaction).await.unwrap();
         }
-        append(&client).await;
+        append_three_segments(&client).await;
         for delay_ms in [2, 3, 4] {
-            let source = client.backup().await.unwrap().source();
+            let source = client.cluster().backup().await.unwrap().source();
             let kill = async {
                 sleep(Duration::from_millis(delay_ms)).await;
                 cluster.kill(source).unwrap();
             };
-            let (one, other, ()) = tokio::join!(client.backup(), client.backup(), kill);
+            let (one, other, ()) = tokio::join!(client.cluster().backup(), client.cluster().backup(), kill);
             for mut backup in [one.unwrap(), other.unwrap()] {
                 assert!(backup.metadata().state_bytes > 1 << 20, "the checkpoint has several chunks");
-                finish(&mut backup).await.unwrap();
+                read_and_verify_backup(&mut backup).await.unwrap();
             }
             cluster.restart(source).unwrap();
         }

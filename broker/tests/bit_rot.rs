@@ -24,7 +24,8 @@ use sequor_wal::{Entry, RawLogItem, disk::read_only::ReadOnlyDisk};
 use tokio::time::timeout;
 
 use crate::corruption_repair::{
-    assert_records, data_dir, error_chain, files, find_corruption, flip_in, start, wait_until_repaired, write,
+    append_records, assert_records, data_dir, error_chain, files_with_prefix, find_corruption,
+    flip_bits_in_file, start, wait_until_repaired,
 };
 
 /// Timeout for a repair, counted from the corruption or the restart.
@@ -57,20 +58,20 @@ fn flip_bits(files: &[PathBuf], bits: u64, random: &mut ChaCha8Rng) {
         let file = usize::try_from(random.next_u64()).unwrap() % files.len();
         let byte = usize::try_from(random.next_u64()).unwrap() % contents[file].len();
         if contents[file][byte] != 0 {
-            flip_in(&files[file], byte, 1 << (random.next_u64() % 8));
+            flip_bits_in_file(&files[file], byte, 1 << (random.next_u64() % 8));
             left -= 1;
         }
     }
 }
 
-async fn round(cluster: &Cluster, number: u64, random: &mut ChaCha8Rng) -> Duration {
+async fn run_corruption_round(cluster: &Cluster, number: u64, random: &mut ChaCha8Rng) -> Duration {
     let (is_running, prefix) = (number % 2 == 1, FILE_PREFIXES[usize::try_from(number / 2 % 3).unwrap()]);
     let brokers = cluster.brokers();
     let id: BrokerId = brokers[usize::try_from(random.next_u64() % 3).unwrap()];
     if !is_running {
         cluster.terminate(id).await.unwrap();
     }
-    let mut files = files(cluster, id, prefix);
+    let mut files = files_with_prefix(cluster, id, prefix);
     if prefix == "segment-" {
         // Skip the two preallocated segments and the active one. A corrupt last block cannot be distinguished from a
         // torn write.
@@ -104,11 +105,11 @@ async fn round(cluster: &Cluster, number: u64, random: &mut ChaCha8Rng) -> Durat
 }
 
 /// Returns the visible entries in the log of a stopped broker.
-fn log(cluster: &Cluster, broker: BrokerId) -> Vec<Entry> {
+fn read_log_entries(cluster: &Cluster, broker: BrokerId) -> Vec<Entry> {
     let disk = ReadOnlyDisk::open(data_dir(cluster, broker)).unwrap();
     let inspection = sequor_wal::inspect(&disk).unwrap();
     let entries = inspection.iter_raw(0).filter_map(|item| match item.unwrap() {
-        RawLogItem::Entry(walked) if !walked.hidden => Some(walked.entry),
+        RawLogItem::Entry(walked) if !walked.is_hidden_by_truncation => Some(walked.entry),
         _ => None,
     });
     entries.collect()
@@ -122,12 +123,12 @@ fn repeatedly_corrupted_broker_keeps_its_log() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let cluster = start().await;
-        write(&cluster, 0, RECORDS).await;
+        append_records(&cluster, 0, RECORDS).await;
         let [one, two, three] = cluster.brokers()[..] else { panic!("three brokers") };
         let mut repairs = 0;
         for _ in 0..rounds {
             cluster.kill(two).await.unwrap();
-            flip_bits(&files(&cluster, two, "segment-"), 3, &mut random);
+            flip_bits(&files_with_prefix(&cluster, two, "segment-"), 3, &mut random);
             repairs += u64::from(!find_corruption(&cluster, two).is_empty());
             cluster.restart(two).await.unwrap();
             cluster.ready().await.unwrap();
@@ -140,7 +141,7 @@ fn repeatedly_corrupted_broker_keeps_its_log() {
         for id in [one, two, three] {
             cluster.terminate(id).await.unwrap();
         }
-        let [first, second, third] = [one, two, three].map(|id| log(&cluster, id));
+        let [first, second, third] = [one, two, three].map(|id| read_log_entries(&cluster, id));
         let common = first.len().min(second.len()).min(third.len());
         assert!(common as u64 >= end, "{common} entries of {end} are left");
         assert!(first[..common] == second[..common] && second[..common] == third[..common]);
@@ -155,11 +156,11 @@ fn flipped_bits_are_detected_and_repaired() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let cluster = start().await;
-        write(&cluster, 0, RECORDS).await;
+        append_records(&cluster, 0, RECORDS).await;
         let (mut end, mut slowest) = (RECORDS, Duration::ZERO);
         for number in 0..rounds {
-            slowest = slowest.max(round(&cluster, number, &mut random).await);
-            write(&cluster, end, end + 2).await;
+            slowest = slowest.max(run_corruption_round(&cluster, number, &mut random).await);
+            append_records(&cluster, end, end + 2).await;
             end += 2;
         }
         assert_records(&cluster, 0, end).await;

@@ -10,7 +10,7 @@ use sequor_client::{
 use sequor_sim::simulate;
 use tokio::time::{sleep, timeout};
 
-use crate::record_helpers::{append, enqueue, numbered_values, open, read, read_with_times};
+use crate::record_helpers::{append, enqueue, numbered_values, open_producer, read_values, read_with_times};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -70,12 +70,12 @@ fn records_can_be_read_in_batches_and_as_streams() {
 fn records_sent_while_a_batch_is_in_flight_share_the_next_batch() {
     simulate(1, 1, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         for value in numbered_values(5_000) {
             drop(enqueue(&producer, value).await);
         }
         producer.flush().await.unwrap();
-        assert_eq!(read(&client).await, numbered_values(5_000));
+        assert_eq!(read_values(&client).await, numbered_values(5_000));
         let batches = cluster.status(cluster.brokers()[0]).unwrap().counters.batches;
         assert!((1..1_000).contains(&batches), "{batches} batches");
     });
@@ -90,7 +90,7 @@ fn failed_tail_is_closed_and_its_client_keeps_working() {
         assert!(matches!(beyond.recv().await, Err(TailError::Closed)));
         let stream: Vec<_> = client.tail(Offset(1)).await.unwrap().collect().await;
         assert!(matches!(stream[..], [Err(TailError::Failed(_))]), "a stream ends after its error");
-        append(&open(&client).await, "a").await;
+        append(&open_producer(&client).await, "a").await;
     });
 }
 
@@ -99,7 +99,7 @@ fn filtered_batch_has_only_matching_records_before_the_end() {
     simulate(1, 1, |cluster| async move {
         let client = cluster.client().await.unwrap();
         let records = ["eu/1", "us/1", "us/2", "eu/2", "eu/3"].map(|key| Record::new(key).with_key(key));
-        open(&client).await.append_batch(records).await.unwrap();
+        open_producer(&client).await.append_batch(records).await.unwrap();
         let filter = RecordFilter { keys: Some("eu/".into()), ..RecordFilter::default() };
         let mut tail = client.tail_filtered(Offset(0), filter).await.unwrap();
         for (end, expected) in [(2, Some(0)), (3, None), (4, Some(3)), (4, None), (5, Some(4))] {
@@ -115,7 +115,7 @@ fn filtered_batch_has_only_matching_records_before_the_end() {
 fn every_kind_of_write_sets_the_timestamp() {
     simulate(1, 1, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let (producer, start) = (open(&client).await, client.wall_clock_ms());
+        let (producer, start) = (open_producer(&client).await, client.wall_clock_ms());
         let transaction = || Transaction::new().append(&Record::new("transaction")).unwrap();
         let mut batch = BatchBuilder::new();
         batch.push(&Record::new("encoded batch")).unwrap();
@@ -145,7 +145,7 @@ fn a_watch_or_tail_beyond_the_limit_is_rejected_and_the_others_continue() {
         {
             assert!(error.contains("limit of 2 open watches and tails"), "{error}");
         }
-        append(&open(&client).await, "a").await;
+        append(&open_producer(&client).await, "a").await;
         assert_eq!(tail.recv().await.unwrap().text(), Some("a"));
         drop(watcher);
         watch().await.unwrap();

@@ -143,14 +143,14 @@ fn dead_waiters_block_a_free_lock_for_seconds_not_for_their_ttl() {
             let waiting = dead.client().await.unwrap().lock("nightly").slots(slots).ttl(HOUR);
             (0..5).for_each(|_| drop(dead.spawn(waiting.clone().acquire())));
             sleep(SECOND).await;
-            assert_eq!(client.lock_entries("nightly").await.unwrap().len(), slots + 5);
+            assert_eq!(client.locks().entries("nightly").await.unwrap().len(), slots + 5);
             dead.freeze();
             drop(held);
             let next =
                 client.lock("nightly").slots(slots).ttl(HOUR).wait(4 * SECOND).acquire().await.unwrap();
             // The new holder keeps the lock with its long lease.
             sleep(10 * SECOND).await;
-            assert_eq!(client.holders("nightly").await.unwrap()[0].lease, next.lease().id());
+            assert_eq!(client.locks().holders("nightly").await.unwrap()[0].lease, next.lease().id());
         });
     }
 }
@@ -193,7 +193,7 @@ fn returning_member_does_not_revert_a_change_to_its_group() {
             sleep(SECOND).await;
         }
         assert!(matches!(old.join_partitioned(two).await, Err(ConsumerError::Reconfigured)));
-        assert_eq!(client.partitions("shared").await.unwrap().len(), 4);
+        assert_eq!(client.groups().partitions("shared").await.unwrap().len(), 4);
     });
 }
 

@@ -17,22 +17,22 @@ use crate::manual_cluster::*;
 const VALUE: &str = "a value that is long enough to stay in the log, where it was written";
 
 /// Returns a cluster in which no broker has `VALUE` in memory, and the producer that wrote it.
-fn with_cold_value() -> (ManualCluster, ProducerId) {
+fn cluster_with_cold_value() -> (ManualCluster, ProducerId) {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("writer");
+    let producer = cluster.open_producer("writer");
     let put = cluster.call(txn_request(Transaction::new().then(Op::put("key", VALUE)), producer, 0));
     assert!(matches!(put, Response::Txn(_)), "{put:?}");
     // The most recent writes count as cached, so push the value out with more data.
-    let filler = cluster.open("filler");
+    let filler = cluster.open_producer("filler");
     for first in 0..10 {
-        cluster.call(append(filler, first, &"x".repeat(900_000)));
+        cluster.call(append_request(filler, first, &"x".repeat(900_000)));
     }
-    cluster.disks.iter().for_each(|disk| disk.set_cold(true));
+    cluster.disks.iter().for_each(|disk| disk.set_page_cache_cold(true));
     cluster.run_until_idle();
     (cluster, producer)
 }
 
-fn range(key: &'static str) -> Request {
+fn range_request(key: &'static str) -> Request {
     Request::Range(RangeRequest { query: RangeQuery::new(KeyRange::one(key)), history: false })
 }
 
@@ -59,17 +59,17 @@ fn has_value(response: &Response) -> bool {
 
 #[test]
 fn cold_read_waits_for_the_disk_without_blocking_other_reads() {
-    let (mut cluster, _) = with_cold_value();
-    let cold = cluster.send(range("key"));
+    let (mut cluster, _) = cluster_with_cold_value();
+    let cold = cluster.send(range_request("key"));
     cluster.run_until_idle();
     assert_eq!(cluster.poll_response(), None);
-    assert!(matches!(cluster.call(range("other")), Response::Range(_)));
+    assert!(matches!(cluster.call(range_request("other")), Response::Range(_)));
     let disk_reads = pending_disk_reads(&mut cluster);
     assert_eq!(disk_reads.len(), 1);
     // The value is always evicted again, so after a few attempts the broker falls back to a blocking read.
     let mut completion = disk_reads[0].run();
     let response = loop {
-        cluster.disks[0].set_cold(true);
+        cluster.disks[0].set_page_cache_cold(true);
         cluster.core(1).handle_disk_read(&completion);
         cluster.run_until_idle();
         match cluster.poll_response() {
@@ -90,7 +90,7 @@ fn run_disk_reads(cluster: &mut ManualCluster) {
 
 #[test]
 fn transaction_comparing_a_cold_value_keeps_its_order_within_its_producer() {
-    let (mut cluster, producer) = with_cold_value();
+    let (mut cluster, producer) = cluster_with_cold_value();
     let same = Compare::Value(KeyRange::one("key"), CompareOp::Equal, VALUE.into());
     let compared =
         cluster.send(txn_request(Transaction::new().when(same).then(Op::put("key", "short")), producer, 1));
@@ -99,8 +99,8 @@ fn transaction_comparing_a_cold_value_keeps_its_order_within_its_producer() {
     cluster.run_until_idle();
     assert_eq!(cluster.poll_response(), None);
     // Another producer is not blocked by the pending disk read.
-    let other = cluster.open("other");
-    assert!(matches!(cluster.call(append(other, 0, "x")), Response::Append(_)));
+    let other = cluster.open_producer("other");
+    assert!(matches!(cluster.call(append_request(other, 0, "x")), Response::Append(_)));
     let mut responses = Vec::new();
     while responses.len() < 2 {
         run_disk_reads(&mut cluster);
@@ -119,7 +119,7 @@ fn transaction_comparing_a_cold_value_keeps_its_order_within_its_producer() {
 
 #[test]
 fn transaction_waiting_for_a_cold_value_is_rejected_on_leader_change() {
-    let (mut cluster, producer) = with_cold_value();
+    let (mut cluster, producer) = cluster_with_cold_value();
     let get =
         txn_request(Transaction::new().then(Op::get(RangeQuery::new(KeyRange::one("key")))), producer, 1);
     let request_id = cluster.send(get);
@@ -136,22 +136,22 @@ fn transaction_waiting_for_a_cold_value_is_rejected_on_leader_change() {
 #[test]
 fn lagging_follower_gets_cold_entries_without_blocking_the_leader() {
     let mut cluster = ManualCluster::with_leader();
-    let writer = cluster.open("writer");
-    cluster.partitioned = Some(3);
+    let writer = cluster.open_producer("writer");
+    cluster.partitioned_broker = Some(3);
     for first in 0..40 {
-        cluster.call(append(writer, first, &"x".repeat(900_000)));
+        cluster.call(append_request(writer, first, &"x".repeat(900_000)));
     }
     cluster.advance_ticks(20);
-    cluster.disks[0].set_cold(true);
-    cluster.partitioned = None;
+    cluster.disks[0].set_page_cache_cold(true);
+    cluster.partitioned_broker = None;
     cluster.advance_ticks(30);
     assert!(
-        cluster.core(1).is_leader() && cluster.core(3).end() < Offset(30),
+        cluster.core(1).is_leader() && cluster.core(3).end_offset() < Offset(30),
         "the start of the log is not in memory"
     );
-    while cluster.core(3).end() < Offset(40) {
+    while cluster.core(3).end_offset() < Offset(40) {
         cluster.advance_ticks(3);
-        if cluster.core(3).end() < Offset(40) {
+        if cluster.core(3).end_offset() < Offset(40) {
             run_disk_reads(&mut cluster);
         }
     }
@@ -160,7 +160,7 @@ fn lagging_follower_gets_cold_entries_without_blocking_the_leader() {
 
 #[test]
 fn tails_and_watches_wait_for_cold_data_and_miss_nothing() {
-    let (mut cluster, _) = with_cold_value();
+    let (mut cluster, _) = cluster_with_cold_value();
     let requests = [
         Request::Subscribe(SubscribeRequest::all(Offset(0))),
         Request::Watch(WatchQuery::new(KeyRange::one("key")).with_snapshot()),
@@ -203,7 +203,7 @@ fn tails_and_watches_wait_for_cold_data_and_miss_nothing() {
 
 #[test]
 fn backup_chunks_are_read_in_the_background_one_at_a_time() {
-    let (mut cluster, _) = with_cold_value();
+    let (mut cluster, _) = cluster_with_cold_value();
     let send_request = |cluster: &mut ManualCluster, from| {
         cluster.send(Request::BackupChunk(BackupChunkRequest::Log { from, until: u64::MAX }))
     };
@@ -214,7 +214,10 @@ fn backup_chunks_are_read_in_the_background_one_at_a_time() {
         assert_eq!(cluster.poll_response(), None);
         let copy_job = cluster.core(1).poll_backup_read().expect("there is a chunk to read");
         assert!(cluster.core(1).poll_backup_read().is_none(), "one at a time");
-        assert!(matches!(cluster.call(range("other")), Response::Range(_)), "other reads are not blocked");
+        assert!(
+            matches!(cluster.call(range_request("other")), Response::Range(_)),
+            "other reads are not blocked"
+        );
         let now = cluster.now;
         cluster.core(1).handle_backup_read(now, copy_job.run());
         responses.extend(cluster.poll_response());
@@ -223,9 +226,9 @@ fn backup_chunks_are_read_in_the_background_one_at_a_time() {
     for ((id, response), (request_id, from)) in responses.into_iter().zip(request_ids.into_iter().zip([1, 8]))
     {
         let Response::BackupChunk(BackupChunkResponse::Log(chunk)) = response else { panic!("{response:?}") };
-        let before = log.position(from - 1).unwrap().unwrap();
+        let before = log.entry_id(from - 1).unwrap().unwrap();
         let entries = deserialize_entries(before, &chunk.entries).unwrap();
-        assert_eq!((id, chunk.term, chunk.chain), (request_id, before.term, before.chain));
+        assert_eq!((id, chunk.term, chunk.chain), (request_id, before.term, before.chained_crc));
         assert!(chunk.next > from && chunk.entries.len() <= 1 << 20, "{} bytes", chunk.entries.len());
         assert_eq!(entries, log.entries(from, chunk.next, u64::MAX).unwrap());
     }

@@ -20,10 +20,10 @@ const END: Offset = Offset(ROUNDS * (DENSE_PER_ROUND + 1));
 /// Returns a cluster with 6 MB of the topic `dense`, between which are small records of `sparse` and changes of a key.
 fn cluster_with_records() -> ManualCluster {
     let mut cluster = ManualCluster::with_leader();
-    let dense = cluster.open("dense");
-    let sparse = cluster.open("sparse");
+    let dense = cluster.open_producer("dense");
+    let sparse = cluster.open_producer("sparse");
     for round in 0..ROUNDS {
-        cluster.commit([Op::put("key", round.to_string())]);
+        cluster.commit_ops([Op::put("key", round.to_string())]);
         cluster.call(append_to("sparse", sparse, round, 200));
         for number in 0..DENSE_PER_ROUND {
             cluster.call(append_to("dense", dense, round * DENSE_PER_ROUND + number, 30_000));
@@ -33,9 +33,9 @@ fn cluster_with_records() -> ManualCluster {
 }
 
 /// Empties the leader's page cache after a pause, so that the end of its log is cold too.
-fn evict(cluster: &mut ManualCluster) {
+fn evict_page_cache(cluster: &mut ManualCluster) {
     cluster.advance_ticks(30);
-    cluster.disks[0].set_cold(true);
+    cluster.disks[0].set_page_cache_cold(true);
 }
 
 /// Sends a request to the cold leader, and runs disk reads until `is_last` accepts a response or a delivery. Returns
@@ -45,7 +45,7 @@ fn serve_cold(
     request: Request,
     mut is_last: impl FnMut(Response) -> bool,
 ) -> u64 {
-    evict(cluster);
+    evict_page_cache(cluster);
     let caller = RequestOrigin { stream: StreamId(99), ..RequestOrigin::default() };
     let metadata = RequestMetadata { timeout_ms: 1000, ..RequestMetadata::default() };
     let now = cluster.now;
@@ -55,7 +55,7 @@ fn serve_cold(
         cluster.run_until_idle();
         let core = cluster.core(1);
         if let Some(OutgoingResponse { response, .. }) =
-            core.poll_reply().or_else(|| core.poll_delivery(256 << 10))
+            core.poll_response().or_else(|| core.poll_delivery(256 << 10))
         {
             assert!(!matches!(response, Response::Rejected(_)), "{response:?}");
             core.handle_delivery_consumed(caller.stream, caller.id);
@@ -115,7 +115,7 @@ fn watches_and_searches_cause_no_page_fault() {
     });
     for at in [OffsetSpec::Time(0), OffsetSpec::Offset(Offset(END.0 - 2))] {
         let request = Request::GetEnd(GetEndRequest { at, topic: None });
-        cluster.disks[0].set_cold(false);
+        cluster.disks[0].set_page_cache_cold(false);
         let warm = cluster.call(request.clone());
         serve_cold(&mut cluster, request, |response| response == warm);
     }
@@ -124,12 +124,12 @@ fn watches_and_searches_cause_no_page_fault() {
 #[test]
 fn rebatched_retry_causes_no_page_fault() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("producer");
-    let filler = cluster.open("filler");
+    let producer = cluster.open_producer("producer");
+    let filler = cluster.open_producer("filler");
     let mut batch = BatchBuilder::new();
     for sequence in 0..8 {
-        cluster.call(append(producer, sequence, "value"));
-        cluster.call(append(filler, sequence, &"x".repeat(200_000)));
+        cluster.call(append_request(producer, sequence, "value"));
+        cluster.call(append_request(filler, sequence, &"x".repeat(200_000)));
         batch.push_value(None, b"value", 0).unwrap();
     }
     let batch = batch.seal(producer, Epoch(1), Sequence(0));
@@ -143,10 +143,10 @@ fn deleting_segments_and_starting_a_scrub_cause_no_page_fault() {
     trim(&mut cluster, END.0);
     let oldest = Some(cluster.core(1).state().kv().revision());
     cluster.call(RetainRequest { oldest, history_ms: None }.into());
-    evict(&mut cluster);
+    evict_page_cache(&mut cluster);
     (0..2).for_each(|_| write_checkpoint(&mut cluster, 1));
     assert!(cluster.core(1).log().first_index() > 1);
-    drop(cluster.core(1).log().scrub());
+    drop(cluster.core(1).log().scrubber());
     assert_eq!(cluster.disks[0].cold_reads().page_faults, 0);
 }
 
@@ -155,14 +155,14 @@ fn follower_replicates_while_the_entries_to_apply_wait_for_the_disk() {
     let mut cluster = cluster_with_records();
     cluster.advance_ticks(30);
     cluster.cores[2] = restart(&cluster.disks[2], 3, &genesis());
-    cluster.disks[2].set_cold(true);
-    cluster.partitioned = Some(2);
-    cluster.commit([Op::put("key", "needs broker 3 for a quorum")]);
-    assert_eq!(cluster.core(3).end(), Offset(0));
+    cluster.disks[2].set_page_cache_cold(true);
+    cluster.partitioned_broker = Some(2);
+    cluster.commit_ops([Op::put("key", "needs broker 3 for a quorum")]);
+    assert_eq!(cluster.core(3).end_offset(), Offset(0));
     while let Some(task) = cluster.core(3).poll_disk_read() {
         cluster.core(3).handle_disk_read(&task.run());
         cluster.run_until_idle();
     }
-    assert_eq!(cluster.core(3).end(), END);
+    assert_eq!(cluster.core(3).end_offset(), END);
     assert_eq!(cluster.disks[2].cold_reads().page_faults, 0);
 }

@@ -15,8 +15,8 @@ use tokio::{task::yield_now, time::timeout};
 use crate::{
     harness::{run_with_timeout, with_cluster},
     proxies::{address_of, udp_proxy},
-    raw_client::{self, CloseReason, Stream, bytes_of, closed, connect_with_hello},
-    record_helpers::{append, open},
+    raw_client::{self, CloseReason, Stream, bytes_of, connect_with_hello, wait_for_close},
+    record_helpers::{append, open_producer},
 };
 
 const SOLE_BROKER: BrokerId = BrokerId(1);
@@ -95,14 +95,14 @@ fn client_leaves_a_stale_nat_entry_by_a_new_source_port() {
         let nat = udp_proxy(move || (!std::mem::take(&mut is_stale)).then_some(broker)).await;
         let brokers = vec![member(1, &nat.to_string())];
         let client = Client::connect(&cluster.client_config().with_brokers(brokers)).await.unwrap();
-        assert_eq!(append(&open(&client).await, "x").await, 0);
+        assert_eq!(append(&open_producer(&client).await, "x").await, 0);
     });
 }
 
 #[test]
 fn unread_tail_applies_backpressure_to_the_broker() {
     with_cluster(1, |cluster, client| async move {
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         for _ in 0..120 {
             append(&producer, "x".repeat(300_000)).await;
         }
@@ -135,7 +135,7 @@ fn mtu_discovery_on_loopback_needs_one_probe() {
 fn stream_with_priority_overtakes_bulk_data_that_is_being_sent() {
     const BULK_BYTES: usize = 12 << 20;
     with_cluster(1, |cluster, _| async move {
-        let connection = raw_client::client(&cluster, SOLE_BROKER).await;
+        let connection = raw_client::connect_as_client(&cluster, SOLE_BROKER).await;
         let mut control = Stream::open(&connection, StreamKind::Control as u8).await;
         control.send.set_priority(1).unwrap();
         // The broker reads no other stream before the hello, so the content does not matter.
@@ -145,7 +145,7 @@ fn stream_with_priority_overtakes_bulk_data_that_is_being_sent() {
             yield_now().await;
         }
         control.write(&bytes_of(encode_client_hello(&raw_client::hello(&cluster)).unwrap())).await;
-        control.next().await.unwrap().server_hello().unwrap();
+        control.next_frame().await.unwrap().into_server_hello().unwrap();
         let sent = connection.stats().udp_tx.bytes;
         assert!(sent < BULK_BYTES as u64, "the hello waited for {sent} bytes");
     });
@@ -154,7 +154,8 @@ fn stream_with_priority_overtakes_bulk_data_that_is_being_sent() {
 #[test]
 fn small_write_overtakes_an_import_of_the_same_client() {
     with_cluster(1, |_cluster, client| async move {
-        let (importer, writer) = (client.producer("import").open().await.unwrap(), open(&client).await);
+        let (importer, writer) =
+            (client.producer("import").open().await.unwrap(), open_producer(&client).await);
         let mut batch = BatchBuilder::new();
         batch.push_value(None, &vec![0; 900_000], 0).unwrap();
         for _ in 0..16 {
@@ -177,7 +178,7 @@ fn killed_broker_resets_old_connections_and_stopping_broker_closes_them() {
 
         let (connection, _control, _) = connect_with_hello(&cluster, SOLE_BROKER).await;
         cluster.terminate(SOLE_BROKER).await.unwrap();
-        let close_reason = closed(&connection).await;
+        let close_reason = wait_for_close(&connection).await;
         assert!(matches!(close_reason, CloseReason::Closed(STOPPING, _)), "{close_reason:?}");
     });
 }

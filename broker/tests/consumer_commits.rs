@@ -8,20 +8,20 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     outages::for_each_outage,
-    record_helpers::{open, read},
+    record_helpers::{open_producer, read_values},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
 
-async fn join(client: &Client) -> Consumer {
+async fn join_group(client: &Client) -> Consumer {
     client.consumer("g").producer("p").join().await.unwrap()
 }
 
 /// Appends the orders a, b and c, and returns a member that has received them.
-async fn three_orders(cluster: &SimulatedCluster) -> (Client, Consumer, [TailRecord; 3]) {
+async fn consumer_with_three_orders(cluster: &SimulatedCluster) -> (Client, Consumer, [TailRecord; 3]) {
     let client = cluster.client().await.unwrap();
-    open(&client).await.append_batch(["a", "b", "c"].map(Record::new)).await.unwrap();
-    let mut member = join(&client).await;
+    open_producer(&client).await.append_batch(["a", "b", "c"].map(Record::new)).await.unwrap();
+    let mut member = join_group(&client).await;
     let orders = member.next_batch(10).await.unwrap().try_into().unwrap();
     (client, member, orders)
 }
@@ -33,23 +33,23 @@ fn invoice(order: &TailRecord) -> [Record; 1] {
 #[test]
 fn committed_record_is_not_delivered_again() {
     simulate(1, 1, async |cluster| {
-        let (client, member, _) = three_orders(&cluster).await;
+        let (client, member, _) = consumer_with_three_orders(&cluster).await;
         drop(member);
         for _restart in 0..3 {
-            let mut member = join(&client).await;
+            let mut member = join_group(&client).await;
             while let Ok(Some(order)) = timeout(SECOND, member.next()).await {
                 let order = order.unwrap();
                 member.commit_with(&order, invoice(&order)).await.unwrap();
             }
         }
-        assert_eq!(read(&client).await, ["a", "b", "c", "for a", "for b", "for c"]);
+        assert_eq!(read_values(&client).await, ["a", "b", "c", "for a", "for b", "for c"]);
     });
 }
 
 #[test]
 fn commit_that_would_duplicate_results_is_rejected() {
     simulate(1, 1, async |cluster| {
-        let (client, mut member, [a, b, _]) = three_orders(&cluster).await;
+        let (client, mut member, [a, b, _]) = consumer_with_three_orders(&cluster).await;
         member.commit_with(&a, invoice(&a)).await.unwrap();
         let again = member.commit_with(&a, invoice(&a)).await;
         assert!(matches!(again, Err(ConsumerError::AlreadyCommitted(Offset(0)))), "{again:?}");
@@ -57,14 +57,14 @@ fn commit_that_would_duplicate_results_is_rejected() {
         assert!(matches!(twice, Err(ConsumerError::AlreadyCommitted(Offset(1)))), "{twice:?}");
         assert!(matches!(member.commit_with([], invoice(&b)).await, Err(ConsumerError::NoProgress)));
         assert!(matches!(member.dead_letter(a.offset, "").await, Err(ConsumerError::AlreadyCommitted(_))));
-        assert_eq!(read(&client).await[3..], ["for a"]);
+        assert_eq!(read_values(&client).await[3..], ["for a"]);
     });
 }
 
 #[test]
 fn commit_that_would_skip_a_record_is_rejected_and_succeeds_as_its_error_says() {
     simulate(1, 1, async |cluster| {
-        let (_client, mut member, [a, b, c]) = three_orders(&cluster).await;
+        let (_client, mut member, [a, b, c]) = consumer_with_three_orders(&cluster).await;
         assert!(matches!(member.commit(&b).await, Err(ConsumerError::Skipped(Offset(0)))));
         assert!(matches!(
             member.commit([a.clone(), c.clone()]).await,
@@ -87,7 +87,7 @@ fn commit_that_would_skip_a_record_is_rejected_and_succeeds_as_its_error_says() 
 fn commit_that_is_repeated_after_a_timeout_writes_its_results_and_state_once() {
     for is_applied in [false, true] {
         simulate(1, 1, async |cluster| {
-            let (client, member, [a, b, _]) = three_orders(&cluster).await;
+            let (client, member, [a, b, _]) = consumer_with_three_orders(&cluster).await;
             drop(member);
             let mut member = client.consumer("g").producer("p").ttl(600 * SECOND).join().await.unwrap();
             member.next_batch(10).await.unwrap();
@@ -101,8 +101,8 @@ fn commit_that_is_repeated_after_a_timeout_writes_its_results_and_state_once() {
             let repeated = member.commit_with(&a, invoice(&a)).await;
             assert_eq!(matches!(repeated, Err(ConsumerError::Superseded)), is_applied, "{repeated:?}");
             drop(member);
-            assert_eq!(join(&client).await.state().unwrap(), "1 invoice");
-            assert_eq!(read(&client).await[3..], ["for a"]);
+            assert_eq!(join_group(&client).await.state().unwrap(), "1 invoice");
+            assert_eq!(read_values(&client).await[3..], ["for a"]);
         });
     }
 }
@@ -111,7 +111,7 @@ fn commit_that_is_repeated_after_a_timeout_writes_its_results_and_state_once() {
 fn idle_member_learns_that_it_is_superseded() {
     simulate(1, 1, async |cluster| {
         let process = cluster.process();
-        let mut member = join(&process.client().await.unwrap()).await;
+        let mut member = join_group(&process.client().await.unwrap()).await;
         let stream = process.spawn(async move { (member.next().await, member.next().await) });
         process.cut_off();
         sleep(20 * SECOND).await;
@@ -138,26 +138,26 @@ async fn bill_slowly(client: Client) -> Result<(), ConsumerError> {
 #[test]
 fn running_consumer_joins_again_after_any_outage() {
     for_each_outage(async |cluster, outage, duration| {
-        let (client, member, _) = three_orders(&cluster).await;
+        let (client, member, _) = consumer_with_three_orders(&cluster).await;
         member.leave().await.unwrap();
         let process = cluster.process();
         let billing = process.spawn(bill_slowly(process.client().await.unwrap()));
         sleep(3 * SECOND).await;
         outage.inject_for(duration, &cluster, &process).await;
         billing.await.unwrap().unwrap_or_else(|error| panic!("{outage:?}, {duration:?}: {error:?}"));
-        assert_eq!(read(&client).await[3..], ["for a", "for b", "for c"]);
+        assert_eq!(read_values(&client).await[3..], ["for a", "for b", "for c"]);
     });
 }
 
 #[test]
 fn running_consumer_does_not_recreate_its_deleted_group() {
     simulate(1, 1, async |cluster| {
-        let (client, member, _) = three_orders(&cluster).await;
+        let (client, member, _) = consumer_with_three_orders(&cluster).await;
         member.leave().await.unwrap();
         let billing = tokio::spawn(bill_slowly(cluster.client().await.unwrap()));
         sleep(3 * SECOND).await;
-        assert!(client.delete_group("g").await.unwrap());
+        assert!(client.groups().delete("g").await.unwrap());
         assert!(matches!(billing.await.unwrap(), Err(ConsumerError::Superseded)));
-        assert_eq!(read(&client).await[3..], ["for a"]);
+        assert_eq!(read_values(&client).await[3..], ["for a"]);
     });
 }

@@ -21,7 +21,7 @@ struct ModelRecord {
     producer: String,
     key: Option<&'static str>,
     /// The consumer group that appended this record as its output, if any.
-    written_by: Option<&'static str>,
+    written_by_group: Option<&'static str>,
 }
 
 fn consumer_builder(client: &Client, group: &str) -> ConsumerBuilder {
@@ -41,7 +41,7 @@ fn unprocessed_offsets(
     position: Offset,
 ) -> Vec<Offset> {
     let is_match = |offset: &Offset| {
-        let ModelRecord { producer, key, written_by: by } = &log[offset.0 as usize];
+        let ModelRecord { producer, key, written_by_group: by } = &log[offset.0 as usize];
         filter.matches(producer, key.map(str::as_bytes), *offset) && *by != Some(family)
     };
     (position.0..log.len() as u64).map(Offset).filter(is_match).collect()
@@ -61,13 +61,15 @@ async fn consume_some(
     }
     let Some(last) = taken[..rng.random_range(0..=taken.len())].last() else { return };
     // Append no output record for another group's output: that group would skip it too, which the model does not track.
-    let results =
-        log[taken[0].0 as usize].written_by.is_none().then(|| Record::new("result").with_key("eu/result"));
+    let results = log[taken[0].0 as usize]
+        .written_by_group
+        .is_none()
+        .then(|| Record::new("result").with_key("eu/result"));
     let producer = consumer.group().producer_name();
     log.extend(results.iter().map(|_| ModelRecord {
         producer: producer.clone(),
         key: Some("eu/result"),
-        written_by: Some(group),
+        written_by_group: Some(group),
     }));
     consumer.commit_ranges([(taken[0]..=*last, results)]).await.unwrap();
 }
@@ -124,18 +126,21 @@ fn reported_lag_and_missed_records_match_the_model() {
                                 .append(Record { key: key.map(Into::into), ..Record::new("x") })
                                 .await
                                 .unwrap();
-                            log.push(ModelRecord { producer: name.to_owned(), key, written_by: None });
+                            log.push(ModelRecord { producer: name.to_owned(), key, written_by_group: None });
                         }
                     }
                     8..10 => first = trim_as_retention(&client, random_offset).await,
-                    10 => _ = client.seek(group, random_offset).await.unwrap(),
+                    10 => _ = client.groups().seek(group, random_offset).await.unwrap(),
                     11 if rng.random_bool(0.3) => {
                         let dead = cluster.kill_leader().await.unwrap();
                         cluster.restart(dead).unwrap();
                     }
                     _ => {
-                        let missed =
-                            client.missed_records(&client.lags_of(group).await.unwrap()).await.unwrap();
+                        let missed = client
+                            .groups()
+                            .missed_records(&client.groups().lags_of(group).await.unwrap())
+                            .await
+                            .unwrap();
                         let trimmed = run_group(&client, group, &mut log, &mut rng).await;
                         assert_eq!(
                             trimmed.is_some(),
@@ -143,12 +148,12 @@ fn reported_lag_and_missed_records_match_the_model() {
                             "seed {seed}, step {step}"
                         );
                         if trimmed.is_some() {
-                            client.skip_trimmed(group).await.unwrap();
+                            client.groups().skip_trimmed(group).await.unwrap();
                         }
                     }
                 }
-                let lags = client.lags().await.unwrap();
-                for (lag, missed) in lags.iter().zip(client.missed_records(&lags).await.unwrap()) {
+                let lags = client.groups().lags().await.unwrap();
+                for (lag, missed) in lags.iter().zip(client.groups().missed_records(&lags).await.unwrap()) {
                     let unprocessed = unprocessed_offsets(
                         &log,
                         lag.group.base_name(),
@@ -229,8 +234,8 @@ fn producer_cannot_be_deleted_while_a_group_has_its_records_unprocessed() {
         }
         let order = member.recv().await.unwrap();
         member.commit(&order).await.unwrap();
-        assert!(client.delete_producer("orders").await.unwrap());
-        let rejected = client.delete_producer("origins").await.unwrap_err();
+        assert!(client.producers().delete("orders").await.unwrap());
+        let rejected = client.producers().delete("origins").await.unwrap_err();
         assert!(
             matches!(rejected, sequor_client::CallError::Rejected(Rejection::ProducerInUse { .. })),
             "{rejected:?}"
@@ -250,7 +255,7 @@ fn standby_member_does_not_recreate_a_deleted_group() {
         let deletes = async {
             sleep(SECOND).await;
             for group in ["one", "parted"] {
-                assert!(client.delete_group(group).await.unwrap());
+                assert!(client.groups().delete(group).await.unwrap());
             }
             drop(active);
         };
@@ -265,6 +270,9 @@ fn standby_member_does_not_recreate_a_deleted_group() {
         for joined in [alone.map(drop), sharing.map(drop)] {
             assert!(matches!(joined, Err(ConsumerError::Superseded)), "{joined:?}");
         }
-        assert_eq!((client.groups().await.unwrap(), client.fences().await.unwrap()), (vec![], vec![]));
+        assert_eq!(
+            (client.groups().list().await.unwrap(), client.fences().list().await.unwrap()),
+            (vec![], vec![])
+        );
     });
 }

@@ -38,7 +38,7 @@ pub(crate) async fn start() -> Cluster {
 }
 
 /// Appends the records from `from` up to `to`, and waits until all brokers have them.
-pub(crate) async fn write(cluster: &Cluster, from: u64, to: u64) {
+pub(crate) async fn append_records(cluster: &Cluster, from: u64, to: u64) {
     let client = Client::connect(&cluster.client_config()).await.unwrap();
     let producer = client.producer("p").open().await.unwrap();
     for number in from..to {
@@ -54,7 +54,7 @@ pub(crate) async fn write(cluster: &Cluster, from: u64, to: u64) {
 /// Starts a cluster and writes more than one segment, and checkpoints.
 async fn start_with_data() -> Cluster {
     let cluster = start().await;
-    write(&cluster, 0, RECORDS).await;
+    append_records(&cluster, 0, RECORDS).await;
     cluster
 }
 
@@ -71,12 +71,12 @@ pub(crate) fn data_dir(cluster: &Cluster, broker: BrokerId) -> PathBuf {
     cluster.dir().path().join(format!("broker-{broker}"))
 }
 
-pub(crate) fn segment(cluster: &Cluster, broker: BrokerId, id: u64) -> PathBuf {
+pub(crate) fn segment_path(cluster: &Cluster, broker: BrokerId, id: u64) -> PathBuf {
     data_dir(cluster, broker).join(format!("segment-{id:020}"))
 }
 
 /// Returns the files of a broker whose names start with `prefix`.
-pub(crate) fn files(cluster: &Cluster, broker: BrokerId, prefix: &str) -> Vec<PathBuf> {
+pub(crate) fn files_with_prefix(cluster: &Cluster, broker: BrokerId, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(data_dir(cluster, broker)).unwrap().map(|entry| entry.unwrap());
     let named =
         entries.filter(|entry| entry.file_name().to_str().is_some_and(|name| name.starts_with(prefix)));
@@ -85,11 +85,11 @@ pub(crate) fn files(cluster: &Cluster, broker: BrokerId, prefix: &str) -> Vec<Pa
     files
 }
 
-fn flip(file: &Path, byte: usize, bits: u8) {
-    flip_in(&File::options().read(true).write(true).open(file).unwrap(), byte, bits);
+fn flip_bits(file: &Path, byte: usize, bits: u8) {
+    flip_bits_in_file(&File::options().read(true).write(true).open(file).unwrap(), byte, bits);
 }
 
-pub(crate) fn flip_in(file: &File, byte: usize, bits: u8) {
+pub(crate) fn flip_bits_in_file(file: &File, byte: usize, bits: u8) {
     let mut content = [0];
     file.read_exact_at(&mut content, byte as u64).unwrap();
     file.write_all_at(&[content[0] ^ bits], byte as u64).unwrap();
@@ -99,7 +99,7 @@ pub(crate) fn flip_in(file: &File, byte: usize, bits: u8) {
 pub(crate) fn corrupt_record(file: &Path, number: u64) {
     let content = fs::read(file).unwrap();
     let start = vec![record(number)[0]; 1000];
-    flip(
+    flip_bits(
         file,
         content.windows(start.len()).position(|window| window == start).expect("the record is in the file"),
         1,
@@ -109,7 +109,7 @@ pub(crate) fn corrupt_record(file: &Path, number: u64) {
 /// Returns the corruption in the files of a broker, running or not. The files of a running broker may change meanwhile.
 pub(crate) fn find_corruption(cluster: &Cluster, broker: BrokerId) -> Vec<CorruptionDetails> {
     let snapshot_dir = tempfile::tempdir_in(cluster.dir().path()).unwrap();
-    for file in files(cluster, broker, "") {
+    for file in files_with_prefix(cluster, broker, "") {
         let name = file.file_name().unwrap();
         // Leave out the lock file, so that the directory does not appear to be in use.
         if name != "LOCK" {
@@ -118,7 +118,7 @@ pub(crate) fn find_corruption(cluster: &Cluster, broker: BrokerId) -> Vec<Corrup
         }
     }
     let disk = ReadOnlyDisk::open(snapshot_dir.path()).unwrap();
-    sequor_wal::inspect(&disk).unwrap().findings().listed().to_vec()
+    sequor_wal::inspect(&disk).unwrap().findings().first_findings().to_vec()
 }
 
 /// Waits until the files of this broker have no corruption.
@@ -144,7 +144,7 @@ fn brokers_corrupted_in_different_places_repair_each_other() {
         }
         // Corrupt the first segment, which startup recovery does not read, and the second, which it does read.
         for (id, (file, number)) in cluster.brokers().into_iter().zip([(1, 2), (1, 5), (2, 15)]) {
-            corrupt_record(&segment(&cluster, id, file), number);
+            corrupt_record(&segment_path(&cluster, id, file), number);
             assert_ne!(find_corruption(&cluster, id), []);
         }
         // A broker without a recent checkpoint also reads its old segment at the start, and then needs its peers.
@@ -165,7 +165,7 @@ fn broker_repairs_corruption_that_a_reader_finds() {
     run_with_timeout(async {
         let cluster = start_with_data().await;
         let leader = cluster.leader().await.unwrap();
-        corrupt_record(&segment(&cluster, leader, 1), 3);
+        corrupt_record(&segment_path(&cluster, leader, 1), 3);
         assert_records(&cluster, 0, RECORDS).await;
         wait_until_repaired(&cluster, leader).await;
         cluster.ready().await.unwrap();
@@ -182,7 +182,7 @@ fn reader_does_not_skip_a_missing_segment() {
         let cluster = start_with_data().await;
         let id = cluster.leader().await.unwrap();
         cluster.kill(id).await.unwrap();
-        fs::remove_file(segment(&cluster, id, 1)).unwrap();
+        fs::remove_file(segment_path(&cluster, id, 1)).unwrap();
         cluster.restart(id).await.unwrap();
         cluster.ready().await.unwrap();
         let client = Client::connect(&cluster.client_config()).await.unwrap();
@@ -196,7 +196,7 @@ fn reader_does_not_skip_a_missing_segment() {
             assert_eq!(tail.recv().await.unwrap().offset, Offset(number));
         }
         // The broker fetches the segment from its peers.
-        while !segment(&cluster, id, 1).exists() {
+        while !segment_path(&cluster, id, 1).exists() {
             sleep(POLL_INTERVAL).await;
         }
         cluster.ready().await.unwrap();
@@ -211,7 +211,7 @@ fn brokers_halt_if_no_replica_of_a_record_is_intact() {
             cluster.kill(id).await.unwrap();
         }
         for id in cluster.brokers() {
-            corrupt_record(&segment(&cluster, id, 1), 2);
+            corrupt_record(&segment_path(&cluster, id, 1), 2);
         }
         // The brokers start, find that no peer has the record, and halt. The first one to start waits for the others.
         let [one, two, three] = cluster.brokers()[..] else { panic!("three brokers") };
@@ -241,15 +241,17 @@ fn brokers_halt_if_no_replica_of_a_record_is_intact() {
 fn broker_without_the_genesis_checkpoint_fetches_it_from_a_peer() {
     run_with_timeout(async {
         let cluster = Cluster::start(3).await.unwrap();
-        write(&cluster, 0, 3).await;
+        append_records(&cluster, 0, 3).await;
         for destroy in [
             (|file| fs::remove_file(file).unwrap()) as fn(&Path),
             |file| File::options().write(true).open(file).unwrap().set_len(0).unwrap(),
-            |file| flip(file, 50, 1),
+            |file| flip_bits(file, 50, 1),
         ] {
             let id = cluster.leader().await.unwrap();
             cluster.kill(id).await.unwrap();
-            let [first] = &files(&cluster, id, "checkpoint-")[..] else { panic!("expected one checkpoint") };
+            let [first] = &files_with_prefix(&cluster, id, "checkpoint-")[..] else {
+                panic!("expected one checkpoint")
+            };
             destroy(first);
             cluster.restart(id).await.unwrap();
             cluster.ready().await.unwrap();
@@ -264,21 +266,23 @@ fn broker_without_the_genesis_checkpoint_fetches_it_from_a_peer() {
 fn broker_without_any_checkpoint_fetches_one_from_a_peer() {
     run_with_timeout(async {
         let cluster = start().await;
-        write(&cluster, 0, 40).await;
+        append_records(&cluster, 0, 40).await;
         let client = Client::connect(&cluster.client_config()).await.unwrap();
-        client.trim(Offset(35)).await.unwrap();
+        client.cluster().trim_log(Offset(35)).await.unwrap();
         let mut end = 40;
-        while cluster.brokers().into_iter().any(|id| segment(&cluster, id, 1).exists()) {
-            write(&cluster, end, end + 5).await;
+        while cluster.brokers().into_iter().any(|id| segment_path(&cluster, id, 1).exists()) {
+            append_records(&cluster, end, end + 5).await;
             end += 5;
         }
         for (includes_genesis, are_removed) in [(false, false), (true, false), (true, true)] {
             let id = cluster.leader().await.unwrap();
             cluster.kill(id).await.unwrap();
-            for file in files(&cluster, id, "checkpoint-").split_off(usize::from(!includes_genesis)) {
+            for file in
+                files_with_prefix(&cluster, id, "checkpoint-").split_off(usize::from(!includes_genesis))
+            {
                 match are_removed {
                     true => std::fs::remove_file(file).unwrap(),
-                    false => flip(&file, 50, 1),
+                    false => flip_bits(&file, 50, 1),
                 }
             }
             // The other brokers continue, and may have trimmed more of the log when this one restarts.
@@ -293,7 +297,7 @@ fn broker_without_any_checkpoint_fetches_one_from_a_peer() {
             cluster.restart(id).await.unwrap();
             cluster.ready().await.unwrap();
             wait_until_repaired(&cluster, id).await;
-            write(&cluster, end, end + 1).await;
+            append_records(&cluster, end, end + 1).await;
             end += 1;
         }
         assert_records(&cluster, 35, end).await;
@@ -309,7 +313,7 @@ fn broker_with_a_lost_vote_queries_all_peers_for_their_terms() {
         for destroy in [
             (|file| fs::remove_file(file).unwrap()) as fn(&Path),
             |file| File::options().write(true).open(file).unwrap().set_len(7).unwrap(),
-            |file| (0..4).for_each(|copy| flip(file, copy * 4096 + 20, 4)),
+            |file| (0..4).for_each(|copy| flip_bits(file, copy * 4096 + 20, 4)),
         ] {
             cluster.kill(one).await.unwrap();
             cluster.kill(two).await.unwrap();

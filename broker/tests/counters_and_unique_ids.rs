@@ -91,7 +91,7 @@ fn concurrent_callers_apply_the_same_start_value_once() {
         assert_eq!((firsts.len(), firsts.first()), (30, Some(&5000)));
         let status = client.ids("order").stats().await.unwrap();
         assert_eq!((status.start, status.next), (5000, 5040), "no id above the start value is skipped");
-        assert_eq!((status.verified, status.verified_from, status.free), (30, 5000, vec![]));
+        assert_eq!((status.verified_allocations, status.first_verified_id, status.free), (30, 5000, vec![]));
     });
 }
 
@@ -104,7 +104,7 @@ fn start_value_never_moves_the_next_id_backwards() {
         }
         assert_eq!(client.ids("order").start_at(1000).allocator(10).next().await.unwrap(), 1000);
         let status = client.ids("order").stats().await.unwrap();
-        assert_eq!((status.start, status.verified_from, status.free), (1000, 0, vec![]));
+        assert_eq!((status.start, status.first_verified_id, status.free), (1000, 0, vec![]));
     });
 }
 
@@ -116,14 +116,14 @@ fn free_ids_below_the_start_value_are_not_reserved_again() {
         let (released, expired) =
             (ids.reserve(3, MINUTE).await.unwrap(), ids.reserve(7, MINUTE).await.unwrap());
         ids.release(&released).await.unwrap();
-        client.revoke(expired.claim).await.unwrap();
+        client.leases().revoke(expired.claim).await.unwrap();
 
         let reserved = ids.clone().start_at(5).reserve(2, MINUTE).await.unwrap();
         assert_eq!(reserved.range, 5..7);
         ids.confirm(&reserved).await.unwrap();
         assert!(matches!(ids.confirm(&expired).await, Err(IdAllocationError::NotReserved)));
-        let IdGeneratorStatus { free, verified, .. } = ids.stats().await.unwrap();
-        assert_eq!((free.len(), &free[0], verified), (1, &(7..10), 2));
+        let IdGeneratorStatus { free, verified_allocations, .. } = ids.stats().await.unwrap();
+        assert_eq!((free.len(), &free[0], verified_allocations), (1, &(7..10), 2));
         assert_eq!(
             ids.reserve(9, MINUTE).await.unwrap().range,
             7..10,

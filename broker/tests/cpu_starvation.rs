@@ -16,11 +16,11 @@ fn leaders_during(
     for tick in 0..seconds * 1_000_000 / TICK_US {
         cluster.now = cluster.now + TICK_US;
         let now = cluster.now;
-        for id in cluster.ids() {
+        for id in cluster.broker_ids() {
             if tick % TICKS_PER_TIME_SLICE == 0 || !is_starved(id, cluster.core(id).is_leader()) {
                 cluster.core(id).handle_tick(now);
                 cluster.deliver_to(id);
-                while cluster.sync(id) {}
+                while cluster.run_write_task(id) {}
             }
         }
         let latest =

@@ -17,7 +17,7 @@ use sequor_wal::{WriteTask, disk::memory::MemoryDisk};
 use crate::{
     manual_cluster::*,
     retention::{fill_segments, trim, write_checkpoint},
-    topic_storage::{append_to, create},
+    topic_storage::{append_to, create_topic_request},
 };
 
 /// Size of a large value, in bytes. The tests use such values to fill a disk quickly.
@@ -43,7 +43,10 @@ fn write_until_full(cluster: &mut ManualCluster, producer: ProducerId) -> u64 {
     cluster.disks[0].set_full(true);
     (0..)
         .find(|next| {
-            assert_eq!(offset_of(&cluster.call(append(producer, *next, &large))), (Offset(*next), false));
+            assert_eq!(
+                offset_of(&cluster.call(append_request(producer, *next, &large))),
+                (Offset(*next), false)
+            );
             cluster.core(1).exhausted_resource().is_some()
         })
         .unwrap()
@@ -53,7 +56,7 @@ fn write_until_full(cluster: &mut ManualCluster, producer: ProducerId) -> u64 {
 #[test]
 fn leader_with_a_full_disk_rejects_writes_and_recovers_automatically() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     let session = open_session(&mut cluster);
     let next = write_until_full(&mut cluster, producer);
     let large = "x".repeat(LARGE_BYTES);
@@ -62,15 +65,15 @@ fn leader_with_a_full_disk_rejects_writes_and_recovers_automatically() {
         segment_bytes: 4 << 20,
     });
     assert!(cluster.core(1).status().exhausted == Some(SegmentResourceKind::Disk));
-    assert_eq!(cluster.call_immediate(append(producer, next, "no room")), full);
-    assert_eq!(cluster.call_immediate(append(producer, next + 1, "what follows it is no gap")), full);
+    assert_eq!(cluster.call_immediate(append_request(producer, next, "no room")), full);
+    assert_eq!(cluster.call_immediate(append_request(producer, next + 1, "what follows it is no gap")), full);
     let open =
         OpenProducerRequest { name: "b".into(), instance: Instance([3; 16]), expected_epoch: Epoch(0) };
     assert_eq!(cluster.call_immediate(Request::OpenProducer(open)), full);
     let resolve = ResolveRequest { producer, epoch: Epoch(1), sequence: Sequence(next), abort: true };
     assert_eq!(cluster.call_immediate(Request::Resolve(resolve)), full);
     assert_eq!(
-        offset_of(&cluster.call_immediate(append(producer, 0, &large))),
+        offset_of(&cluster.call_immediate(append_request(producer, 0, &large))),
         (Offset(0), true),
         "a duplicate needs no disk space"
     );
@@ -81,26 +84,29 @@ fn leader_with_a_full_disk_rejects_writes_and_recovers_automatically() {
     );
 
     cluster.disks[0].set_full(false);
-    assert_eq!(cluster.call_immediate(append(producer, next, "tried again too early")), full);
+    assert_eq!(cluster.call_immediate(append_request(producer, next, "tried again too early")), full);
     cluster.now = cluster.now + 1_000_000;
     cluster.run_until_idle();
     assert!(cluster.core(1).exhausted_resource().is_none());
-    assert_eq!(offset_of(&cluster.call(append(producer, next, "room"))), (Offset(next), false));
+    assert_eq!(offset_of(&cluster.call(append_request(producer, next, "room"))), (Offset(next), false));
 }
 
 #[test]
 fn follower_with_a_full_disk_stops_acknowledging_and_catches_up_later() {
     let mut cluster = ManualCluster::start();
     cluster.disks[2].set_full(true);
-    cluster.elect_first();
-    let producer = cluster.open("a");
+    cluster.elect_first_broker();
+    let producer = cluster.open_producer("a");
     let large = "x".repeat(LARGE_BYTES);
     for sequence in 0..16 {
-        assert_eq!(offset_of(&cluster.call(append(producer, sequence, &large))), (Offset(sequence), false));
+        assert_eq!(
+            offset_of(&cluster.call(append_request(producer, sequence, &large))),
+            (Offset(sequence), false)
+        );
     }
     let last = cluster.core(1).status().last_index;
     assert!(
-        cluster.core(3).exhausted_resource().is_some() && cluster.core(3).log().durable() < last,
+        cluster.core(3).exhausted_resource().is_some() && cluster.core(3).log().durable_index() < last,
         "its reserve is used up"
     );
     cluster.disks[2].set_full(false);
@@ -111,24 +117,24 @@ fn follower_with_a_full_disk_stops_acknowledging_and_catches_up_later() {
         cluster.core(1).handle_tick(now);
         cluster.run_until_idle();
     }
-    assert_eq!(cluster.core(3).log().durable(), cluster.core(1).status().last_index);
+    assert_eq!(cluster.core(3).log().durable_index(), cluster.core(1).status().last_index);
     assert!(cluster.core(3).exhausted_resource().is_none());
 }
 
 /// Returns a cluster whose leader has just proposed an append. Its sync and its messages to the followers are in
 /// flight.
-fn with_pending_append() -> (ManualCluster, ProducerId) {
+fn cluster_with_pending_append() -> (ManualCluster, ProducerId) {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
-    cluster.send(append(producer, 0, "x"));
+    let producer = cluster.open_producer("a");
+    cluster.send(append_request(producer, 0, "x"));
     cluster.run_iteration(1);
     (cluster, producer)
 }
 
 /// Lets the followers sync the entries that the leader has sent.
-fn followers_sync(cluster: &mut ManualCluster) {
+fn sync_followers(cluster: &mut ManualCluster) {
     (2..=3).for_each(|id| cluster.deliver_to(id));
-    (2..=3).for_each(|id| assert!(cluster.sync(id)));
+    (2..=3).for_each(|id| assert!(cluster.run_write_task(id)));
 }
 
 /// Advances time by `ms` while all disks hang, except those of the `working` brokers.
@@ -154,7 +160,7 @@ fn run_with_hung_disks_and_loss(
             cluster.messages.retain(|(.., message)| !is_lost(&message.raft));
             cluster.deliver_to(id);
             if working.contains(&id) {
-                cluster.sync(id);
+                cluster.run_write_task(id);
             }
         }
     }
@@ -162,13 +168,16 @@ fn run_with_hung_disks_and_loss(
 
 #[test]
 fn leader_with_a_hung_disk_rejects_writes_then_transfers_leadership() {
-    let (mut cluster, producer) = with_pending_append();
-    followers_sync(&mut cluster);
+    let (mut cluster, producer) = cluster_with_pending_append();
+    sync_followers(&mut cluster);
     cluster.deliver_to(1);
     let (_, response) = cluster.poll_response().expect("two disks of three have it, though not the leader's");
     assert_eq!(offset_of(&response), (Offset(0), false));
     run_with_hung_disks(&mut cluster, 80, &[2, 3]);
-    assert_eq!(cluster.call_immediate(append(producer, 1, "y")), Response::Rejected(Rejection::Unavailable));
+    assert_eq!(
+        cluster.call_immediate(append_request(producer, 1, "y")),
+        Response::Rejected(Rejection::Unavailable)
+    );
     assert!(cluster.core(1).is_leader());
     run_with_hung_disks(&mut cluster, 150, &[2, 3]);
     assert!(
@@ -179,7 +188,7 @@ fn leader_with_a_hung_disk_rejects_writes_then_transfers_leadership() {
 
 #[test]
 fn follower_with_a_hung_disk_reports_it_in_heartbeats_and_acknowledges_nothing() {
-    let (mut cluster, _) = with_pending_append();
+    let (mut cluster, _) = cluster_with_pending_append();
     let pending_index = cluster.core(1).status().last_index;
     let mut sent = Vec::new();
     for _ in 0..30 {
@@ -209,18 +218,18 @@ fn follower_with_a_hung_disk_reports_it_in_heartbeats_and_acknowledges_nothing()
 #[test]
 fn stall_of_a_shared_disk_causes_no_election() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     let term = cluster.core(1).status().term;
     for (sequence, ms) in (0..).zip([150, 200, 250, 290, 310, 1000, 10_000]) {
-        cluster.send(append(producer, 2 * sequence, "x"));
+        cluster.send(append_request(producer, 2 * sequence, "x"));
         cluster.run_iteration(1);
         run_with_hung_disks(&mut cluster, ms, &[]);
-        let rejected = cluster.call_immediate(append(producer, 2 * sequence + 1, "y"));
+        let rejected = cluster.call_immediate(append_request(producer, 2 * sequence + 1, "y"));
         assert_eq!(rejected, Response::Rejected(Rejection::Unavailable), "{ms} ms");
-        (1..=3).for_each(|id| assert!(cluster.sync(id)));
+        (1..=3).for_each(|id| assert!(cluster.run_write_task(id)));
         cluster.run_until_idle();
         assert_eq!(offset_of(&cluster.poll_response().unwrap().1), (Offset(2 * sequence), false), "{ms} ms");
-        let written = cluster.call(append(producer, 2 * sequence + 1, "y"));
+        let written = cluster.call(append_request(producer, 2 * sequence + 1, "y"));
         assert_eq!(offset_of(&written), (Offset(2 * sequence + 1), false), "{ms} ms");
     }
     assert!(cluster.core(1).is_leader() && cluster.core(1).status().term == term);
@@ -229,25 +238,25 @@ fn stall_of_a_shared_disk_causes_no_election() {
 #[test]
 fn idle_followers_detect_a_hung_disk_in_time_to_keep_the_leader() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     for sequence in 0..6 {
         // Vary the phase relative to the heartbeats.
         run_with_hung_disks(&mut cluster, 200 + 10 * sequence, &[1, 2, 3]);
-        cluster.send(append(producer, sequence, "x"));
+        cluster.send(append_request(producer, sequence, "x"));
         cluster.run_iteration(1);
-        followers_sync(&mut cluster);
+        sync_followers(&mut cluster);
         run_with_hung_disks(&mut cluster, 1000, &[]);
         assert!(cluster.core(1).is_leader(), "{sequence}");
         let (_, response) = cluster.poll_response().expect("two disks had it");
         assert_eq!(offset_of(&response), (Offset(sequence), false));
-        cluster.sync(1);
+        cluster.run_write_task(1);
     }
     assert_eq!(cluster.core(1).status().counters.elections_won, 1);
 }
 
 #[test]
 fn leader_steps_down_after_100_election_timeouts_if_all_disks_hang() {
-    let (mut cluster, _) = with_pending_append();
+    let (mut cluster, _) = cluster_with_pending_append();
     run_with_hung_disks(&mut cluster, 14_900, &[]);
     assert!(cluster.core(1).is_leader());
     run_with_hung_disks(&mut cluster, 200, &[]);
@@ -260,7 +269,7 @@ fn leader_steps_down_after_100_election_timeouts_if_all_disks_hang() {
 
 #[test]
 fn leader_with_a_hung_disk_is_replaced_once_a_quorum_of_disks_works() {
-    let (mut cluster, _) = with_pending_append();
+    let (mut cluster, _) = cluster_with_pending_append();
     run_with_hung_disks(&mut cluster, 1000, &[3]);
     assert!(cluster.core(1).is_leader(), "only one disk of three works, so no other leader could commit");
     run_with_hung_disks(&mut cluster, 100, &[2, 3]);
@@ -275,12 +284,12 @@ fn leader_with_a_hung_disk_is_replaced_once_a_quorum_of_disks_works() {
 #[test]
 fn leader_with_a_hung_disk_stays_while_a_needed_follower_catches_up() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     let is_append_to_2 =
         |message: &Message| message.to == 2 && message.get_msg_type() == MessageType::MsgAppend;
-    cluster.send(append(producer, 0, "missed"));
+    cluster.send(append_request(producer, 0, "missed"));
     run_with_hung_disks_and_loss(&mut cluster, 50, &[1, 2, 3], is_append_to_2);
-    cluster.send(append(producer, 1, "x"));
+    cluster.send(append_request(producer, 1, "x"));
     run_with_hung_disks_and_loss(&mut cluster, 2000, &[2, 3], is_append_to_2);
     assert!(cluster.core(1).is_leader(), "brokers 2 and 3 could not commit anything yet");
     run_with_hung_disks(&mut cluster, 400, &[2, 3]);
@@ -289,7 +298,7 @@ fn leader_with_a_hung_disk_stays_while_a_needed_follower_catches_up() {
 
 #[test]
 fn silent_peer_is_not_mistaken_for_one_with_a_hung_disk() {
-    let (mut cluster, _) = with_pending_append();
+    let (mut cluster, _) = cluster_with_pending_append();
     run_with_hung_disks(&mut cluster, 300, &[3]);
     assert!(cluster.core(1).is_leader());
     run_with_hung_disks_and_loss(&mut cluster, 600, &[2, 3], |message| (message.from, message.to) == (2, 1));
@@ -301,7 +310,7 @@ fn silent_peer_is_not_mistaken_for_one_with_a_hung_disk() {
 
 #[test]
 fn leader_with_a_hung_disk_steps_down_after_two_timeouts_if_no_peer_is_ahead() {
-    let (mut cluster, _) = with_pending_append();
+    let (mut cluster, _) = cluster_with_pending_append();
     let is_append = |message: &Message| message.get_msg_type() == MessageType::MsgAppend;
     run_with_hung_disks_and_loss(&mut cluster, 280, &[2, 3], is_append);
     assert!(cluster.core(1).is_leader());
@@ -313,7 +322,7 @@ fn leader_with_a_hung_disk_steps_down_after_two_timeouts_if_no_peer_is_ahead() {
 #[test]
 fn leader_with_a_full_disk_transfers_leadership_to_a_broker_with_space() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     cluster.disks[1].set_full(true);
     write_until_full(&mut cluster, producer);
     run_with_hung_disks(&mut cluster, 120, &[1, 2, 3]);
@@ -325,8 +334,9 @@ fn leader_with_a_full_disk_transfers_leadership_to_a_broker_with_space() {
 #[test]
 fn leader_stays_and_serves_reads_when_all_disks_and_the_reserve_are_full() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
-    let (session, tracked, long) = (open_session(&mut cluster), cluster.grant(60_000), cluster.grant(DAY_MS));
+    let producer = cluster.open_producer("a");
+    let (session, tracked, long) =
+        (open_session(&mut cluster), cluster.grant_lease(60_000), cluster.grant_lease(DAY_MS));
     cluster.disks.iter().for_each(|disk| disk.set_full(true));
     write_until_full(&mut cluster, producer);
     let [alive, renew_tracked, renew_long] =
@@ -354,7 +364,7 @@ fn leader_stays_and_serves_reads_when_all_disks_and_the_reserve_are_full() {
 #[test]
 fn trim_frees_space_while_writes_are_rejected() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     cluster.disks.iter().for_each(|disk| disk.set_full(true));
     let next = write_until_full(&mut cluster, producer);
     assert!(!cluster.core(1).is_checkpoint_due(0, 1_000_000), "a checkpoint would free nothing");
@@ -366,27 +376,28 @@ fn trim_frees_space_while_writes_are_rejected() {
 fn leader_with_space_leaves_room_for_a_trim_on_the_followers_that_it_needs() {
     for is_third_down in [false, true] {
         let mut cluster = ManualCluster::with_leader();
-        let producer = cluster.open("a");
+        let producer = cluster.open_producer("a");
         cluster.disks[1].set_full(true);
         cluster.disks[2].set_full(!is_third_down);
-        cluster.partitioned = is_third_down.then_some(3);
+        cluster.partitioned_broker = is_third_down.then_some(3);
         cluster.advance_ticks(50);
         let large = "x".repeat(LARGE_BYTES);
         let is_rejected =
             |response| matches!(response, Response::Rejected(Rejection::ResourceExhausted { .. }));
-        let next = (0..20).find(|next| is_rejected(cluster.call(append(producer, *next, &large)))).unwrap();
+        let next =
+            (0..20).find(|next| is_rejected(cluster.call(append_request(producer, *next, &large)))).unwrap();
         assert!(matches!(trim(&mut cluster, next), Response::Trim(_)));
 
         cluster.disks[1].set_full(false);
         cluster.advance_ticks(150);
-        assert_eq!(offset_of(&cluster.call(append(producer, next, "room"))), (Offset(next), false));
+        assert_eq!(offset_of(&cluster.call(append_request(producer, next, "room"))), (Offset(next), false));
     }
 }
 
 #[test]
 fn follower_that_cannot_store_a_trim_fetches_a_snapshot_once_that_fits() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     let mut next = fill_segments(&mut cluster, producer, 0);
     cluster.disks[2].set_full(true);
     next = fill_segments(&mut cluster, producer, next);
@@ -394,16 +405,19 @@ fn follower_that_cannot_store_a_trim_fetches_a_snapshot_once_that_fits() {
         trim(&mut cluster, next - kept);
         (0..2).for_each(|_| write_checkpoint(&mut cluster, 1));
         cluster.advance_ticks(50);
-        assert!(cluster.cores[0].log().first_index() < cluster.cores[2].log().durable(), "the logs overlap");
-        assert_eq!(matches!(cluster.core(3).halted(), Some(HaltReason::NeedsSnapshot { .. })), fits);
+        assert!(
+            cluster.cores[0].log().first_index() < cluster.cores[2].log().durable_index(),
+            "the logs overlap"
+        );
+        assert_eq!(matches!(cluster.core(3).halt_reason(), Some(HaltReason::NeedsSnapshot { .. })), fits);
     }
 }
 
 #[test]
 fn expired_topic_frees_a_full_disk_without_another_trim() {
     let mut cluster = ManualCluster::with_leader();
-    cluster.call(create("t", TopicRetention::Own { age_ms: Some(5_000), bytes: None }));
-    let producer = cluster.open("a");
+    cluster.call(create_topic_request("t", TopicRetention::Own { age_ms: Some(5_000), bytes: None }));
+    let producer = cluster.open_producer("a");
     cluster.disks.iter().for_each(|disk| disk.set_full(true));
     let request = |sequence| append_to("t", producer, sequence, LARGE_BYTES);
     let next = (0..).find(|next| matches!(cluster.call(request(*next)), Response::Rejected(_))).unwrap();
@@ -432,7 +446,7 @@ fn assert_segments_are_deleted(cluster: &mut ManualCluster, seconds: usize) {
 fn compaction_frees_space_while_writes_are_rejected() {
     for is_explicit in [true, false] {
         let mut cluster = ManualCluster::with_leader();
-        let producer = cluster.open("a");
+        let producer = cluster.open_producer("a");
         let retain = |oldest, history_ms| Request::Retain(RetainRequest { oldest, history_ms });
         if !is_explicit {
             cluster.call(retain(None, Some(2_000)));
@@ -454,38 +468,38 @@ fn compaction_frees_space_while_writes_are_rejected() {
 #[test]
 fn memory_queued_for_a_full_disk_is_bounded() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     cluster.disks[2].set_full(true);
     for sequence in 0..16 {
-        cluster.call(append(producer, sequence, &"x".repeat(LARGE_BYTES)));
+        cluster.call(append_request(producer, sequence, &"x".repeat(LARGE_BYTES)));
     }
     let (now, term) = (cluster.now, cluster.core(1).status().term);
     let follower = cluster.core(3);
-    let held = follower.log().tail_bytes();
+    let held = follower.log().unsynced_bytes();
     assert!(held > 0, "its reserve is used up");
     // Send more heartbeats than may be queued, then more entries.
     let mut steps = 0;
     for _ in 0..100_000 {
-        follower.handle_peer(now, BrokerId(1), forged(MessageType::MsgHeartbeat, 1, 3, term));
+        follower.handle_peer_message(now, BrokerId(1), forged_message(MessageType::MsgHeartbeat, 1, 3, term));
         steps += u64::from(follower.needs_iteration());
         follower.run_iteration(now, 0);
     }
     assert!(steps <= 1 << 16, "{steps} messages wait for the disk");
-    cluster.call(append(producer, 16, "it is not asked any more"));
-    assert_eq!(cluster.core(3).log().tail_bytes(), held);
+    cluster.call(append_request(producer, 16, "it is not asked any more"));
+    assert_eq!(cluster.core(3).log().unsynced_bytes(), held);
     cluster.disks[2].set_full(false);
     cluster.now = cluster.now + 1_000_000;
     run_with_hung_disks(&mut cluster, 200, &[1, 2, 3]);
     cluster.run_until_idle();
-    assert_eq!(cluster.core(3).log().durable(), cluster.core(1).status().last_index, "it catches up");
+    assert_eq!(cluster.core(3).log().durable_index(), cluster.core(1).status().last_index, "it catches up");
 }
 
 #[test]
 fn stopping_leader_transfers_leadership_to_a_broker_with_a_working_disk() {
     for (hung, working) in [(2, 3), (3, 2)] {
         let mut cluster = ManualCluster::with_leader();
-        let producer = cluster.open("a");
-        assert_eq!(offset_of(&cluster.call(append(producer, 0, "x"))), (Offset(0), false));
+        let producer = cluster.open_producer("a");
+        assert_eq!(offset_of(&cluster.call(append_request(producer, 0, "x"))), (Offset(0), false));
         // The write that hangs now holds no entry, so both followers have the same log.
         run_with_hung_disks(&mut cluster, 150, &[1, working]);
         let now = cluster.now;
@@ -499,7 +513,7 @@ fn stopping_leader_transfers_leadership_to_a_broker_with_a_working_disk() {
 
 #[test]
 fn leader_that_was_paused_waits_for_its_peers_before_stepping_down() {
-    let (mut cluster, _) = with_pending_append();
+    let (mut cluster, _) = cluster_with_pending_append();
     run_with_hung_disks(&mut cluster, 140, &[]);
     cluster.now = cluster.now + 1_000_000;
     run_with_hung_disks(&mut cluster, 500, &[]);
@@ -516,30 +530,31 @@ struct SingleVoter {
 }
 
 impl SingleVoter {
-    fn elected() -> Self {
-        let member = Member { id: BrokerId(1), address: "broker-1:7400".into(), certificate: [1; 32] };
+    fn start_as_leader() -> Self {
+        let member =
+            Member { id: BrokerId(1), address: "broker-1:7400".into(), certificate_fingerprint: [1; 32] };
         let genesis = InitialClusterConfig::new(vec![member], ClusterWideSettings::default()).unwrap();
         let (core, disk) = core(1, &genesis);
         let mut single = Self { core, disk, now: MonotonicTime(0), write_task: None, last_request_id: 0 };
         while !single.core.is_leader() {
-            single.wait(TICK_US / 1000, true);
+            single.advance_ms(TICK_US / 1000, true);
         }
-        single.wait(50, true);
+        single.advance_ms(50, true);
         single
     }
 
     /// Advances time by `ms`. The disk hangs unless `disk_works` is set.
-    fn wait(&mut self, ms: u64, disk_works: bool) {
+    fn advance_ms(&mut self, ms: u64, disk_works: bool) {
         for _ in 0..ms * 1000 / TICK_US {
             self.now = self.now + TICK_US;
             self.core.handle_tick(self.now);
             self.core.run_iteration(self.now, 0);
-            while let Some(task) = self.core.poll_preallocate(self.now) {
+            while let Some(task) = self.core.poll_preallocate_task(self.now) {
                 self.core.handle_preallocated(self.now, task.run().unwrap());
             }
             self.write_task = self.write_task.take().or_else(|| self.core.poll_write_task(self.now));
             if let Some(write_task) = self.write_task.take_if(|_| disk_works) {
-                self.core.handle_synced(self.now, write_task.run().unwrap());
+                self.core.handle_write_completion(self.now, write_task.run().unwrap());
                 self.core.run_iteration(self.now, 0);
             }
         }
@@ -557,20 +572,20 @@ impl SingleVoter {
     }
 
     fn poll_response(&mut self) -> Option<Response> {
-        self.core.poll_reply().map(|reply| reply.response)
+        self.core.poll_response().map(|reply| reply.response)
     }
 }
 
 #[test]
 fn session_gets_a_grace_period_after_a_disk_stall_rejected_its_keep_alives() {
-    let mut single = SingleVoter::elected();
+    let mut single = SingleVoter::start_as_leader();
     single.send(Request::OpenSession(OpenSessionRequest {
         instance: Instance([2; 16]),
         ttl_ms: 5000,
         purpose: SessionPurpose::Writer,
         requested_id: None,
     }));
-    single.wait(50, true);
+    single.advance_ms(50, true);
     let Some(Response::OpenSession(session)) = single.poll_response() else { panic!("not opened") };
     let alive = Request::KeepAlive(KeepAliveRequest { sessions: vec![session.id] });
     single.send(Request::OpenProducer(OpenProducerRequest {
@@ -579,10 +594,10 @@ fn session_gets_a_grace_period_after_a_disk_stall_rejected_its_keep_alives() {
         expected_epoch: Epoch(0),
     }));
     for _ in 0..12 {
-        single.wait(500, false);
+        single.advance_ms(500, false);
         single.send(alive.clone());
     }
-    single.wait(10, false);
+    single.advance_ms(10, false);
     let rejected = std::iter::from_fn(|| single.poll_response()).collect::<Vec<_>>();
     assert_eq!(
         rejected,
@@ -590,53 +605,53 @@ fn session_gets_a_grace_period_after_a_disk_stall_rejected_its_keep_alives() {
         "the disk has hung for longer than the ttl"
     );
     assert!(single.core.is_leader(), "a single voter has no successor to step down for");
-    single.wait(2000, true);
+    single.advance_ms(2000, true);
     assert!(
         matches!(single.poll_response(), Some(Response::OpenProducer(_))),
         "the request from before the stall completes"
     );
     single.send(alive.clone());
-    single.wait(50, true);
+    single.advance_ms(50, true);
     assert_eq!(single.poll_response(), Some(Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![5000] })));
-    single.wait(9000, true);
+    single.advance_ms(9000, true);
     single.send(alive);
-    single.wait(50, true);
+    single.advance_ms(50, true);
     let expired = Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![0] });
     assert_eq!(single.poll_response(), Some(expired), "the session expired without keep-alives");
 }
 
 #[test]
 fn session_gets_a_grace_period_after_a_full_disk_rejected_its_keep_alives() {
-    let mut single = SingleVoter::elected();
+    let mut single = SingleVoter::start_as_leader();
     single.send(Request::OpenSession(OpenSessionRequest {
         instance: Instance([2; 16]),
         ttl_ms: 5000,
         purpose: SessionPurpose::Writer,
         requested_id: None,
     }));
-    single.wait(50, true);
+    single.advance_ms(50, true);
     let Some(Response::OpenSession(session)) = single.poll_response() else { panic!("not opened") };
     let alive = Request::KeepAlive(KeepAliveRequest { sessions: vec![session.id] });
     let (instance, purpose) = (Instance([3; 16]), SessionPurpose::Lease);
     single.send(OpenSessionRequest { instance, ttl_ms: DAY_MS, purpose, requested_id: None }.into());
-    single.wait(50, true);
+    single.advance_ms(50, true);
     let Some(Response::OpenSession(long)) = single.poll_response() else { panic!("not granted") };
     single.disk.set_full(true);
     let mut response = None;
     while !matches!(response, Some(Response::Rejected(_))) {
         single.send(KeepAliveRequest { sessions: vec![session.id, long.id] }.into());
-        single.wait(50, true);
+        single.advance_ms(50, true);
         response = single.poll_response();
         assert_ne!(response, Some(Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![0, DAY_MS] })));
     }
-    single.wait(6000, true);
+    single.advance_ms(6000, true);
     single.disk.set_full(false);
     // A rejected client retries twice per second.
     for _ in 0..4 {
-        single.wait(500, true);
+        single.advance_ms(500, true);
         single.send(alive.clone());
     }
-    single.wait(50, true);
+    single.advance_ms(50, true);
     let response = std::iter::from_fn(|| single.poll_response()).last();
     assert_eq!(response, Some(Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![5000] })));
 }

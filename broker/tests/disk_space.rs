@@ -33,7 +33,7 @@ async fn append_until_removed(cluster: &Cluster, client: &Client, brokers: &[Bro
             producer.append(Record::new(vec![b'x'; VALUE_BYTES])).await.unwrap();
         }
         let end = client.end().await.unwrap().end;
-        client.trim(Offset(end.0 - 5)).await.unwrap();
+        client.cluster().trim_log(Offset(end.0 - 5)).await.unwrap();
         let data = |id: &BrokerId| cluster.dir().path().join(format!("broker-{id}"));
         if brokers.iter().all(|id| first_segment(&data(id)) > 1) {
             return end;
@@ -131,7 +131,7 @@ fn deleted_segments_are_closed_although_a_reader_has_stalled_in_them() {
         for _ in 0..40 {
             producer.append(Record::new(vec![b'x'; VALUE_BYTES])).await.unwrap();
         }
-        client.trim(Offset(160)).await.unwrap();
+        client.cluster().trim_log(Offset(160)).await.unwrap();
         let data = cluster.dir().path().join("broker-1");
         while first_segment(&data) < 9 || deleted_mappings(&data) > 0 {
             sleep(Duration::from_millis(20)).await;

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     outages::for_each_outage,
-    record_helpers::{append, numbered_values, open, read},
+    record_helpers::{append, numbered_values, open_producer, read_values},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ fn only_candidate_campaigns_again_after_any_outage() {
             outage.inject_for(duration, &cluster, &process).await;
             let done = timeout(40 * SECOND, leader).await;
             assert!(matches!(done, Ok(Ok(Ok(())))), "{outage:?}, {duration:?}, {ttl:?}: {done:?}");
-            assert_eq!(read(&client).await, numbered_values(10));
+            assert_eq!(read_values(&client).await, numbered_values(10));
         });
     }
 }
@@ -69,9 +69,9 @@ fn candidates_write_each_record_once_while_they_and_the_brokers_fail() {
                 candidate.await.unwrap().unwrap();
             }
             let client = cluster.client().await.unwrap();
-            assert_eq!(read(&client).await, numbered_values(40));
+            assert_eq!(read_values(&client).await, numbered_values(40));
             assert!(
-                client.lookup("p").await.unwrap().unwrap().epoch.0 > 3,
+                client.producers().get("p").await.unwrap().unwrap().epoch.0 > 3,
                 "a deposed leader campaigned again"
             );
         });
@@ -100,8 +100,8 @@ fn other_writers_are_rejected_until_the_fence_is_removed() {
         let client = cluster.client().await.unwrap();
         write_values(client.clone(), SECOND, 1).await.unwrap();
         client.producer("p").open().await.unwrap_err();
-        client.remove_fence(FenceScope::Producer("p".into())).await.unwrap();
-        assert_eq!(append(&open(&client).await, "a").await, 1);
+        client.fences().remove(FenceScope::Producer("p".into())).await.unwrap();
+        assert_eq!(append(&open_producer(&client).await, "a").await, 1);
     });
 }
 
@@ -116,7 +116,7 @@ fn ignored_invalid_record_ends_the_run_and_nothing_follows_it() {
             Ok(())
         });
         assert!(matches!(failed.await, Err(ElectionError::Append(AppendError::Record(_)))));
-        assert_eq!(read(&client).await, ["a"]);
+        assert_eq!(read_values(&client).await, ["a"]);
     });
 }
 
@@ -135,7 +135,7 @@ fn retry_of_a_cancelled_append_does_not_duplicate_it() {
             Ok(())
         });
         done.await.unwrap();
-        assert_eq!(read(&client).await, numbered_values(3));
+        assert_eq!(read_values(&client).await, numbered_values(3));
     });
 }
 
@@ -159,9 +159,17 @@ fn failed_task_returns_its_error_and_the_next_candidate_continues_at_once() {
 fn producer_with_aborted_sequence_numbers_cannot_be_elected() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
-        client.resolve(producer.initial_state().id, producer.epoch(), Sequence(0), true).await.unwrap();
+        let producer = open_producer(&client).await;
+        client
+            .producers()
+            .resolve(producer.initial_state().id, producer.epoch(), Sequence(0), true)
+            .await
+            .unwrap();
         assert!(matches!(client.elected_producer("p").campaign().await, Err(ElectionError::Aborted(_))));
-        assert_eq!(append(&open(&client).await, "a").await, 0, "the failed campaign has left no fence");
+        assert_eq!(
+            append(&open_producer(&client).await, "a").await,
+            0,
+            "the failed campaign has left no fence"
+        );
     });
 }

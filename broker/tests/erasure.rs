@@ -36,19 +36,19 @@ impl QuietCluster {
                 (CoreStartupState::initial(CLUSTER, &genesis()), cluster.disks[id - 1].clone());
             cluster.cores[id - 1] = restart_with_retention(retention, start, &disk, id as u64, FEATURE_LEVEL);
         }
-        cluster.elect_first();
-        let producer = cluster.open("p");
+        cluster.elect_first_broker();
+        let producer = cluster.open_producer("p");
         Self { cluster, newest_checkpoints: [0; 3], producer, next_sequence: 0 }
     }
 
-    fn change(&mut self, topic: &str, change: TopicChange) {
+    fn change_topic(&mut self, topic: &str, change: TopicChange) {
         let response = self.cluster.call(ChangeTopicRequest { name: topic.into(), change }.into());
         assert!(matches!(response, Response::ChangeTopic(_)), "{response:?}");
     }
 
     fn trim_topic(&mut self, topic: &str, before: u64) {
         let id = self.cluster.core(1).state().topics().get(topic).unwrap().id();
-        self.change(topic, TopicChange::Trim(id, Offset(before)));
+        self.change_topic(topic, TopicChange::Trim(id, Offset(before)));
     }
 
     /// Appends the values as one batch.
@@ -60,7 +60,7 @@ impl QuietCluster {
         self.next_sequence += values.len() as u64;
     }
 
-    fn wait(&mut self, ms: u64) {
+    fn advance_ms(&mut self, ms: u64) {
         for _ in 0..ms.div_ceil(10 * MINUTE_MS) {
             self.cluster.now = self.cluster.now + 10 * MINUTE_MS * 1000;
             self.cluster.advance_ticks(5);
@@ -73,7 +73,7 @@ impl QuietCluster {
         }
     }
 
-    fn erasure(&mut self, topic: &str) -> TopicErasure {
+    fn erasure_estimate(&mut self, topic: &str) -> TopicErasure {
         match self.cluster.call(ListTopicsRequest { from: topic.into(), limit: 1 }.into()) {
             Response::ListTopics(page) => page.erasure.unwrap(),
             other => panic!("{other:?}"),
@@ -82,37 +82,40 @@ impl QuietCluster {
 
     /// Waits as long as the leader estimates. Returns that time.
     fn wait_for_erasure(&mut self, topic: &str) -> u64 {
-        let erasure = self.erasure(topic);
+        let erasure = self.erasure_estimate(topic);
         let TopicErasure::Within(ms) = erasure else { panic!("{erasure:?}") };
-        self.wait(ms);
-        assert_eq!(self.erasure(topic), TopicErasure::Done);
+        self.advance_ms(ms);
+        assert_eq!(self.erasure_estimate(topic), TopicErasure::Done);
         ms
     }
 
     /// Returns how many brokers have this text in a file.
-    fn disks_with(&self, text: &str) -> usize {
+    fn count_disks_containing(&self, text: &str) -> usize {
         let has_text = |image: Vec<u8>| String::from_utf8_lossy(&image).contains(text);
         let disks = self.cluster.disks.iter();
         disks
-            .filter(|disk| disk.list().unwrap().iter().filter_map(|name| disk.image(name)).any(has_text))
+            .filter(|disk| {
+                disk.list().unwrap().iter().filter_map(|name| disk.file_content(name)).any(has_text)
+            })
             .count()
     }
 }
 
 #[test]
 fn trimmed_record_leaves_all_disks_in_the_estimated_time_and_the_rest_of_its_batch_stays() {
-    let mut quiet = QuietCluster::start(RetentionPolicy { bytes: None, age_ms: Some(8 * HOUR_MS) });
-    quiet.change("audit", TopicChange::Create(TopicRetention::FOREVER));
+    let mut quiet = QuietCluster::start(RetentionPolicy { keep_bytes: None, age_ms: Some(8 * HOUR_MS) });
+    quiet.change_topic("audit", TopicChange::Create(TopicRetention::FOREVER));
     quiet.append("other", &["expiring value"]);
     quiet.append("audit", &["removed value", "kept value"]);
     quiet.trim_topic("audit", 1);
-    assert_eq!(quiet.disks_with("removed value"), 3);
+    assert_eq!(quiet.count_disks_containing("removed value"), 3);
 
     assert!(quiet.wait_for_erasure("audit") < 15 * HOUR_MS);
-    let found = ["expiring value", "removed value", "kept value"].map(|text| quiet.disks_with(text));
+    let found =
+        ["expiring value", "removed value", "kept value"].map(|text| quiet.count_disks_containing(text));
     assert_eq!(found, [0, 0, 3]);
-    let mut reader = Subscription::filtered(Offset(1), RecordFilter::topic("audit"));
-    let delivery = quiet.cluster.core(1).deliver(&mut reader, 1 << 20).unwrap().unwrap();
+    let mut reader = Subscription::with_filter(Offset(1), RecordFilter::topic("audit"));
+    let delivery = quiet.cluster.core(1).read_subscription(&mut reader, 1 << 20).unwrap().unwrap();
     let stored = delivery.batches().next().unwrap().unwrap();
     assert_eq!((stored.position.offset, stored.position.topic_offset()), (Offset(2), Some(Offset(1))));
     let batch = Batch::parse(stored.batch).unwrap();
@@ -123,29 +126,30 @@ fn trimmed_record_leaves_all_disks_in_the_estimated_time_and_the_rest_of_its_bat
     );
 
     let segments: Vec<_> = quiet.cluster.core(1).log().segment_first_indexes().collect();
-    quiet.wait(24 * HOUR_MS);
+    quiet.advance_ms(24 * HOUR_MS);
     let later: Vec<_> = quiet.cluster.core(1).log().segment_first_indexes().collect();
     assert_eq!(later, segments, "an idle log stops rolling and relocating");
 }
 
 #[test]
 fn age_limit_trims_a_quiet_log_within_twenty_minutes_and_never_early() {
-    let mut quiet = QuietCluster::start(RetentionPolicy { bytes: None, age_ms: Some(2 * HOUR_MS) });
+    let mut quiet = QuietCluster::start(RetentionPolicy { keep_bytes: None, age_ms: Some(2 * HOUR_MS) });
     quiet.append("events", &["first"]);
-    quiet.wait(HOUR_MS);
+    quiet.advance_ms(HOUR_MS);
     quiet.append("events", &["second"]);
-    quiet.wait(50 * MINUTE_MS);
+    quiet.advance_ms(50 * MINUTE_MS);
     assert_eq!(quiet.cluster.core(1).first_offset(), Offset(0));
-    quiet.wait(30 * MINUTE_MS);
+    quiet.advance_ms(30 * MINUTE_MS);
     assert_eq!(quiet.cluster.core(1).first_offset(), Offset(1));
 }
 
 #[test]
 fn segments_that_were_rolled_by_age_count_with_their_content_towards_the_size_limit() {
-    let mut quiet = QuietCluster::start(RetentionPolicy { bytes: Some(1 << 20), age_ms: Some(8 * HOUR_MS) });
+    let mut quiet =
+        QuietCluster::start(RetentionPolicy { keep_bytes: Some(1 << 20), age_ms: Some(8 * HOUR_MS) });
     for _ in 0..6 {
         quiet.append("events", &["small"]);
-        quiet.wait(HOUR_MS);
+        quiet.advance_ms(HOUR_MS);
     }
     assert!(quiet.cluster.core(1).log().segment_first_indexes().count() > 2);
     assert_eq!(quiet.cluster.core(1).first_offset(), Offset(0));
@@ -155,26 +159,26 @@ fn segments_that_were_rolled_by_age_count_with_their_content_towards_the_size_li
 fn without_retention_a_removed_record_stays_until_the_advised_trim() {
     let mut quiet = QuietCluster::start(RetentionPolicy::default());
     quiet.append("events", &["removed value", "second"]);
-    assert_eq!(quiet.erasure("events"), TopicErasure::Done);
+    assert_eq!(quiet.erasure_estimate("events"), TopicErasure::Done);
     quiet.trim_topic("events", 1);
-    quiet.wait(6 * HOUR_MS);
+    quiet.advance_ms(6 * HOUR_MS);
     assert_eq!(
-        (quiet.erasure("events"), quiet.disks_with("removed value")),
+        (quiet.erasure_estimate("events"), quiet.count_disks_containing("removed value")),
         (TopicErasure::AfterTrim(Offset(2)), 3)
     );
 
     trim(&mut quiet.cluster, 2);
     quiet.wait_for_erasure("events");
-    assert_eq!(quiet.disks_with("removed value"), 0);
+    assert_eq!(quiet.count_disks_containing("removed value"), 0);
 }
 
 /// Returns a cluster whose topic `audit` has one extent of 12 batches, written an hour apart.
 fn cluster_with_one_extent(is_relocated: bool) -> QuietCluster {
     let age_ms = is_relocated.then_some(HOUR_MS);
-    let mut quiet = QuietCluster::start(RetentionPolicy { bytes: None, age_ms });
-    quiet.change("audit", TopicChange::Create(TopicRetention::FOREVER));
+    let mut quiet = QuietCluster::start(RetentionPolicy { keep_bytes: None, age_ms });
+    quiet.change_topic("audit", TopicChange::Create(TopicRetention::FOREVER));
     for _ in 0..12 {
-        quiet.wait(HOUR_MS);
+        quiet.advance_ms(HOUR_MS);
         quiet.append("audit", &["value"]);
     }
     assert_eq!(quiet.cluster.core(1).log().first_index() > 1, is_relocated);
@@ -182,21 +186,21 @@ fn cluster_with_one_extent(is_relocated: bool) -> QuietCluster {
 }
 
 impl QuietCluster {
-    fn set_limits(&mut self, topic: &str, age_ms: Option<u64>, bytes: Option<u64>) {
+    fn set_retention(&mut self, topic: &str, age_ms: Option<u64>, bytes: Option<u64>) {
         let id = self.cluster.core(1).state().topics().get(topic).unwrap().id();
-        self.change(topic, TopicChange::SetRetention(id, TopicRetention::Own { age_ms, bytes }));
+        self.change_topic(topic, TopicChange::SetRetention(id, TopicRetention::Own { age_ms, bytes }));
     }
 
     /// Returns the topic offsets of the batches that a reader gets, once the leader has applied the retention.
-    fn readable(&mut self, topic: &str) -> Vec<u64> {
+    fn readable_offsets(&mut self, topic: &str) -> Vec<u64> {
         self.cluster.advance_ticks(20);
-        self.cluster.converge();
+        self.cluster.run_until_converged();
         assert_eq!(self.cluster.cores[0].state().hash(), self.cluster.cores[1].state().hash());
         let core = self.cluster.core(1);
-        let first = core.state().topics().get(topic).unwrap().first();
-        let mut reader = Subscription::filtered(first, RecordFilter::topic(topic));
+        let first = core.state().topics().get(topic).unwrap().first_offset();
+        let mut reader = Subscription::with_filter(first, RecordFilter::topic(topic));
         let mut offsets = Vec::new();
-        while let Some(delivery) = core.deliver(&mut reader, 1 << 20).unwrap() {
+        while let Some(delivery) = core.read_subscription(&mut reader, 1 << 20).unwrap() {
             offsets
                 .extend(delivery.batches().map(|stored| stored.unwrap().position.topic_offset().unwrap().0));
         }
@@ -208,10 +212,10 @@ impl QuietCluster {
 fn lowered_age_limit_applies_to_earlier_records_in_steps_of_an_eighth() {
     for is_relocated in [false, true] {
         let mut quiet = cluster_with_one_extent(is_relocated);
-        quiet.set_limits("audit", Some(200 * MINUTE_MS), None);
+        quiet.set_retention("audit", Some(200 * MINUTE_MS), None);
         for first in 8..=12 {
-            assert_eq!(quiet.readable("audit"), Vec::from_iter(first..12));
-            quiet.wait(HOUR_MS);
+            assert_eq!(quiet.readable_offsets("audit"), Vec::from_iter(first..12));
+            quiet.advance_ms(HOUR_MS);
         }
     }
 }
@@ -220,10 +224,10 @@ fn lowered_age_limit_applies_to_earlier_records_in_steps_of_an_eighth() {
 fn lowered_size_limit_applies_to_earlier_records_in_steps_of_one_batch() {
     for is_relocated in [false, true] {
         let mut quiet = cluster_with_one_extent(is_relocated);
-        let batch_bytes = quiet.cluster.core(1).state().topics().get("audit").unwrap().bytes() / 12;
-        quiet.set_limits("audit", None, Some(5 * batch_bytes + 1));
+        let batch_bytes = quiet.cluster.core(1).state().topics().get("audit").unwrap().stored_bytes() / 12;
+        quiet.set_retention("audit", None, Some(5 * batch_bytes + 1));
         for first in 6..=12 {
-            assert_eq!(quiet.readable("audit"), Vec::from_iter(first..first + 6));
+            assert_eq!(quiet.readable_offsets("audit"), Vec::from_iter(first..first + 6));
             let applied = quiet.cluster.core(1).applied_index();
             quiet.cluster.advance_ticks(5);
             // One no-op entry may follow, for the checkpoints after the trim.

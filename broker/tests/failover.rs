@@ -12,7 +12,7 @@ use sequor_sim::{SimulatedCluster, simulate};
 
 use crate::{
     harness::run_with_timeout,
-    record_helpers::{append, enqueue, numbered_values, open, read},
+    record_helpers::{append, enqueue, numbered_values, open_producer, read_values},
 };
 
 /// Timeout for a response that must not arrive. It is long enough for a normal response.
@@ -146,14 +146,14 @@ fn in_flight_batches_and_a_tail_survive_leader_shutdowns_and_crashes() {
 fn acknowledged_records_survive_a_crash_of_all_brokers() {
     run_scenario(3, |cluster| async move {
         let client = cluster.connect().await;
-        append(&open(&client).await, "a").await;
+        append(&open_producer(&client).await, "a").await;
         for id in cluster.brokers() {
             cluster.kill(id).await;
         }
         for id in cluster.brokers() {
             cluster.restart(id).await;
         }
-        assert_eq!(read(&client).await, ["a"]);
+        assert_eq!(read_values(&client).await, ["a"]);
     });
 }
 
@@ -161,7 +161,7 @@ fn acknowledged_records_survive_a_crash_of_all_brokers() {
 fn paused_leader_is_replaced_and_steps_down_when_resumed() {
     run_scenario(3, |cluster| async move {
         let client = cluster.connect().await;
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         append(&producer, "a").await;
         let leader = cluster.leader().await;
         cluster.pause(leader).await;
@@ -174,7 +174,7 @@ fn paused_leader_is_replaced_and_steps_down_when_resumed() {
         let woken = cluster.status(leader).unwrap();
         assert!(woken.role != RaftRole::Leader && woken.term > before.term, "{woken:?}");
         assert_eq!(append(&producer, "c").await, 2);
-        assert_eq!(read(&client).await, ["a", "b", "c"]);
+        assert_eq!(read_values(&client).await, ["a", "b", "c"]);
     });
 }
 
@@ -183,7 +183,7 @@ fn paused_leader_is_replaced_and_steps_down_when_resumed() {
 fn append_to_a_partitioned_leader_has_unknown_outcome_and_is_written_at_most_once() {
     run_scenario(3, |cluster| async move {
         let client = cluster.connect().await;
-        append(&open(&client).await, "a").await;
+        append(&open_producer(&client).await, "a").await;
         let leader = cluster.leader().await;
         let producer = client.producer("p").request_timeout(SHORT_TIMEOUT).open().await.unwrap();
         cluster.partition(&[leader]);
@@ -199,12 +199,12 @@ fn append_to_a_partitioned_leader_has_unknown_outcome_and_is_written_at_most_onc
         cluster.brokers().into_iter().for_each(|other| cluster.drop_replies(other, false));
         // Resolve the unknown outcome: if the record was not written, its sequence number is still the next one, or
         // the client's abort has reached the new leader.
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         if producer.initial_state().next == Sequence(1) || producer.initial_state().aborted_count == 1 {
             append(&producer, "b").await;
         }
         assert_eq!(append(&producer, "c").await, 2);
-        assert_eq!(read(&client).await, ["a", "b", "c"]);
+        assert_eq!(read_values(&client).await, ["a", "b", "c"]);
     });
 }
 
@@ -213,7 +213,7 @@ fn append_to_a_partitioned_leader_has_unknown_outcome_and_is_written_at_most_onc
 fn append_to_a_partitioned_leader_is_written_once_by_its_successor() {
     run_scenario(3, |cluster| async move {
         let client = cluster.connect().await;
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         append(&producer, "a").await;
         let leader = cluster.leader().await;
         cluster.partition(&[leader]);
@@ -222,7 +222,7 @@ fn append_to_a_partitioned_leader_is_written_once_by_its_successor() {
         assert_eq!(cluster.status(leader).unwrap().end, Offset(1), "the old leader receives no entries");
         cluster.heal();
         cluster.wait_for_offset(2).await;
-        assert_eq!(read(&client).await, ["a", "b"]);
+        assert_eq!(read_values(&client).await, ["a", "b"]);
     });
 }
 
@@ -230,7 +230,7 @@ fn append_to_a_partitioned_leader_is_written_once_by_its_successor() {
 fn record_whose_response_was_lost_is_written_once() {
     run_scenario(3, |cluster| async move {
         let client = cluster.connect().await;
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         append(&producer, "a").await;
         let leader = cluster.leader().await;
         cluster.drop_replies(leader, true);
@@ -240,7 +240,7 @@ fn record_whose_response_was_lost_is_written_once() {
         cluster.drop_replies(leader, false);
         let receipt = response.await.unwrap();
         assert_eq!((receipt.first_offset, receipt.duplicate), (Offset(1), true), "sent again, written once");
-        assert_eq!(read(&client).await, ["a", "b"]);
+        assert_eq!(read_values(&client).await, ["a", "b"]);
     });
 }
 
@@ -248,7 +248,7 @@ fn record_whose_response_was_lost_is_written_once() {
 fn response_arrives_after_the_broker_is_unmuted() {
     run_scenario(1, |cluster| async move {
         let client = cluster.connect().await;
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         let broker = cluster.leader().await;
         cluster.drop_replies(broker, true);
         let response = enqueue(&producer, "a").await;

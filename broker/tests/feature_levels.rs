@@ -11,7 +11,7 @@ use sequor_state::{
 use crate::manual_cluster::*;
 
 /// Advances time, so that heartbeats exchange the supported feature levels.
-fn wait(cluster: &mut ManualCluster) {
+fn exchange_heartbeats(cluster: &mut ManualCluster) {
     for _ in 0..10 {
         cluster.now = cluster.now + TICK_US;
         let now = cluster.now;
@@ -20,17 +20,17 @@ fn wait(cluster: &mut ManualCluster) {
     }
 }
 
-fn levels(cluster: &mut ManualCluster) -> [u16; 3] {
-    [1, 2, 3].map(|id| cluster.core(id).state().level())
+fn feature_levels(cluster: &mut ManualCluster) -> [u16; 3] {
+    [1, 2, 3].map(|id| cluster.core(id).state().feature_level())
 }
 
-/// Starts a cluster at feature level `level`, whose brokers support the levels in `supported`.
-fn start(level: u16, supported: [u16; 3]) -> (ManualCluster, InitialClusterConfig) {
-    let settings = ClusterWideSettings { level, ..ClusterWideSettings::default() };
+/// Starts a cluster at feature level `feature_level`, whose brokers support the levels in `supported`.
+fn start(feature_level: u16, supported: [u16; 3]) -> (ManualCluster, InitialClusterConfig) {
+    let settings = ClusterWideSettings { feature_level, ..ClusterWideSettings::default() };
     let genesis = InitialClusterConfig::new(genesis().members().to_vec(), settings).unwrap();
     let mut cluster = ManualCluster::start_with_levels(&genesis, supported);
-    cluster.elect_first();
-    wait(&mut cluster);
+    cluster.elect_first_broker();
+    exchange_heartbeats(&mut cluster);
     (cluster, genesis)
 }
 
@@ -42,11 +42,11 @@ fn new_features_are_rejected_until_all_brokers_are_upgraded() {
         OpenProducerRequest { name: "a".into(), instance: Instance([1; 16]), expected_epoch: Epoch(0) };
     let rejected = Rejection::Unsupported { what: ProtocolFeature::Level(FEATURE_LEVEL) };
     assert_eq!(cluster.call_immediate(open.clone().into()), Response::Rejected(rejected));
-    assert_eq!(levels(&mut cluster), [FEATURE_LEVEL - 1; 3]);
+    assert_eq!(feature_levels(&mut cluster), [FEATURE_LEVEL - 1; 3]);
 
     cluster.cores[2] = restart(&cluster.disks[2], 3, &genesis);
-    wait(&mut cluster);
-    assert_eq!(levels(&mut cluster), [FEATURE_LEVEL; 3]);
+    exchange_heartbeats(&mut cluster);
+    assert_eq!(feature_levels(&mut cluster), [FEATURE_LEVEL; 3]);
     assert!(matches!(cluster.call(open.into()), Response::OpenProducer(_)));
 }
 
@@ -54,25 +54,25 @@ fn new_features_are_rejected_until_all_brokers_are_upgraded() {
 fn broker_can_be_downgraded_until_all_brokers_are_upgraded() {
     let newer = FEATURE_LEVEL + 1;
     let (mut cluster, genesis) = start(FEATURE_LEVEL, [newer, newer, FEATURE_LEVEL]);
-    let producer = cluster.open("a");
-    offset_of(&cluster.call(append(producer, 0, "by two versions")));
+    let producer = cluster.open_producer("a");
+    offset_of(&cluster.call(append_request(producer, 0, "by two versions")));
 
     cluster.cores[1] = restart(&cluster.disks[1], 2, &genesis);
-    offset_of(&cluster.call(append(producer, 1, "by a broker that went back")));
-    wait(&mut cluster);
-    assert_eq!([1, 2, 3].map(|id| cluster.core(id).state().end().0), [2; 3]);
-    assert_eq!(levels(&mut cluster), [FEATURE_LEVEL; 3]);
+    offset_of(&cluster.call(append_request(producer, 1, "by a broker that went back")));
+    exchange_heartbeats(&mut cluster);
+    assert_eq!([1, 2, 3].map(|id| cluster.core(id).state().end_offset().0), [2; 3]);
+    assert_eq!(feature_levels(&mut cluster), [FEATURE_LEVEL; 3]);
 
     for id in [2, 3] {
         cluster.cores[id - 1] = restart_with_level(&cluster.disks[id - 1], id as u64, &genesis, newer);
     }
-    wait(&mut cluster);
-    offset_of(&cluster.call(append(producer, 2, "by the new version alone")));
-    wait(&mut cluster);
-    assert_eq!(levels(&mut cluster), [newer; 3]);
+    exchange_heartbeats(&mut cluster);
+    offset_of(&cluster.call(append_request(producer, 2, "by the new version alone")));
+    exchange_heartbeats(&mut cluster);
+    assert_eq!(feature_levels(&mut cluster), [newer; 3]);
     let mut late = restart(&cluster.disks[2], 3, &genesis);
     late.run_iteration(cluster.now, 0);
-    let halt = late.halted().expect("the downgraded broker cannot decode its log");
+    let halt = late.halt_reason().expect("the downgraded broker cannot decode its log");
     let cause = halt.source().expect("the entry").to_string();
     assert!(cause.contains("upgrade this broker"), "{cause}");
 }

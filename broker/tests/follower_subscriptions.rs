@@ -26,7 +26,7 @@ fn subscribe(cluster: &mut ManualCluster, from: u64, reads: ReadConsistency) -> 
         (cluster.now, RequestMetadata { timeout_ms: 1000, reads, ..RequestMetadata::default() });
     cluster.core(2).handle_request(now, caller, &context, SubscribeRequest::all(Offset(from)).into());
     cluster.run_until_idle();
-    let response = cluster.core(2).poll_reply().expect("an idle cluster has responded").response;
+    let response = cluster.core(2).poll_response().expect("an idle cluster has responded").response;
     cluster.core(2).handle_delivery_consumed(READER, RequestId(1));
     response
 }
@@ -50,9 +50,9 @@ fn not_leader(leader: Option<u64>) -> Rejection {
 fn subscription_on_a_follower_starts_after_every_acknowledged_write() {
     for reads in [ReadConsistency::Any, ReadConsistency::Stale] {
         let mut cluster = ManualCluster::with_leader();
-        let producer = cluster.open("a");
-        cluster.call(append(producer, 0, "x"));
-        assert_eq!(cluster.core(2).end(), Offset(0), "the follower has not learned of the commit");
+        let producer = cluster.open_producer("a");
+        cluster.call(append_request(producer, 0, "x"));
+        assert_eq!(cluster.core(2).end_offset(), Offset(0), "the follower has not learned of the commit");
         let rejected = subscribe(&mut cluster, 1, ReadConsistency::Leader);
         assert_eq!(rejected, Response::Rejected(not_leader(Some(1))));
         let response = subscribe(&mut cluster, 1, reads);
@@ -63,14 +63,14 @@ fn subscription_on_a_follower_starts_after_every_acknowledged_write() {
 #[test]
 fn only_a_follower_with_readers_gets_a_commit_notice_and_it_delivers_nothing_before() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     subscribe(&mut cluster, 0, ReadConsistency::Any);
     let write = |cluster: &mut ManualCluster, first| {
-        cluster.send(append(producer, first, "x"));
+        cluster.send(append_request(producer, first, "x"));
         cluster.run_iteration(1);
         for id in [1, 2, 3] {
             cluster.deliver_to(id);
-            cluster.sync(id);
+            cluster.run_write_task(id);
         }
         assert_eq!(next_delivery(cluster), None, "the record is durable, but not committed");
         cluster.deliver_to(1);
@@ -91,7 +91,7 @@ fn follower_without_a_leader_ends_its_subscriptions_and_is_announced_once() {
     subscribe(&mut cluster, 0, ReadConsistency::Any);
     cluster.advance_ticks(1_000_000 / TICK_US);
     assert_eq!((next_delivery(&mut cluster), cluster.core(1).poll_unreachable_follower()), (None, None));
-    cluster.partitioned = Some(2);
+    cluster.partitioned_broker = Some(2);
     cluster.advance_ticks(600_000 / TICK_US);
     assert_eq!(next_delivery(&mut cluster), Some(Err(not_leader(None))));
     assert_eq!(cluster.core(1).poll_unreachable_follower(), Some(BrokerId(2)));
@@ -101,9 +101,9 @@ fn follower_without_a_leader_ends_its_subscriptions_and_is_announced_once() {
 #[test]
 fn follower_that_falls_behind_serves_no_subscription_until_it_has_caught_up() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     subscribe(&mut cluster, 0, ReadConsistency::Any);
-    cluster.send(append(producer, 0, "x"));
+    cluster.send(append_request(producer, 0, "x"));
     cluster.run_iteration(1);
     cluster.deliver_to(2);
     let stalled_write = cluster.write_tasks[1].take();
@@ -116,15 +116,15 @@ fn follower_that_falls_behind_serves_no_subscription_until_it_has_caught_up() {
     assert_eq!(next_delivery(&mut cluster), Some(Ok(1)));
 }
 
-async fn reads_of(observer: &Client, id: BrokerId) -> u64 {
-    observer.status(id, Duration::from_secs(1)).await.unwrap().activity.reads
+async fn read_count_of(observer: &Client, id: BrokerId) -> u64 {
+    observer.cluster().status(id, Duration::from_secs(1)).await.unwrap().activity.reads
 }
 
 /// Returns the number of reads that each broker has received, the leader's first.
-async fn reads(cluster: &SimulatedCluster, observer: &Client) -> Vec<(BrokerId, u64)> {
+async fn read_counts(cluster: &SimulatedCluster, observer: &Client) -> Vec<(BrokerId, u64)> {
     let (leader, mut all) = (cluster.leader().await.unwrap(), Vec::new());
     for id in cluster.brokers() {
-        all.push((id, reads_of(observer, id).await));
+        all.push((id, read_count_of(observer, id).await));
     }
     all.sort_by_key(|(id, _)| *id != leader);
     all
@@ -135,12 +135,12 @@ fn tails_of_new_clients_start_on_both_followers_and_not_on_the_leader() {
     simulate(1, 3, async |cluster| {
         let writer = cluster.client().await.unwrap();
         writer.producer("a").open().await.unwrap().append(Record::new("x")).await.unwrap();
-        let before = reads(&cluster, &writer).await;
+        let before = read_counts(&cluster, &writer).await;
         for _ in 0..12 {
             let reader = cluster.client().await.unwrap();
             reader.tail(Offset(0)).await.unwrap().recv().await.unwrap();
         }
-        let after = reads(&cluster, &writer).await;
+        let after = read_counts(&cluster, &writer).await;
         let served: Vec<_> = after.iter().zip(before).map(|(after, before)| after.1 - before.1).collect();
         assert!(served[0] == 0 && served[1] > 0 && served[2] > 0, "{served:?}");
     });
@@ -171,7 +171,7 @@ fn readers_leave_each_failed_follower_within_two_seconds_and_end_up_on_the_leade
             for offset in 0..2 {
                 // Simulated time passes, in which the readers settle and the previous fault ends.
                 sleep(Duration::from_secs(5)).await;
-                let mut followers = reads(&cluster, &writer).await;
+                let mut followers = read_counts(&cluster, &writer).await;
                 let (leader, leader_reads) = followers.remove(0);
                 // The reader avoids the first follower after its fault, so the second fault leaves only the leader.
                 followers.retain(|(id, _)| Some(*id) != avoided);
@@ -185,7 +185,7 @@ fn readers_leave_each_failed_follower_within_two_seconds_and_end_up_on_the_leade
                 while !matches!(watcher.recv().await.unwrap(), WatchEvent::Changed(_)) {}
                 let delay = cluster.elapsed() - started;
                 assert!(delay < Duration::from_secs(2), "fault {seed}, round {offset}: {delay:?}");
-                let moved = reads_of(&writer, leader).await - leader_reads;
+                let moved = read_count_of(&writer, leader).await - leader_reads;
                 assert_eq!(moved, 2 * offset, "fault {seed}: the readers that have moved to the leader");
                 end_fault(&cluster, serving);
             }

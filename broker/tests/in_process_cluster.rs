@@ -18,7 +18,7 @@ use sequor_wal::disk::mmap::{MmapDisk, OpenDirError};
 
 use crate::{
     harness::{connect, run_with_timeout},
-    record_helpers::{append, open, read},
+    record_helpers::{append, open_producer, read_values},
 };
 
 async fn start(brokers: u64) -> Cluster {
@@ -58,15 +58,15 @@ fn explicit_data_directory_is_kept_and_reused() {
         let path = dir.path().join("kept");
         let cluster = Cluster::builder().brokers(1).data(&path).start().await.unwrap();
         let client = connect(&cluster).await;
-        append(&open(&client).await, "a").await;
+        append(&open_producer(&client).await, "a").await;
         cluster.stop().await.unwrap();
         client.close_without_flush().await;
 
         let cluster = Cluster::builder().data(&path).start().await.unwrap();
         assert_eq!(cluster.brokers(), [BrokerId(1)]);
         let client = connect(&cluster).await;
-        assert_eq!(append(&open(&client).await, "b").await, 1);
-        assert_eq!(read(&client).await, ["a", "b"]);
+        assert_eq!(append(&open_producer(&client).await, "b").await, 1);
+        assert_eq!(read_values(&client).await, ["a", "b"]);
         drop(cluster);
         assert!(path.join("context.toml").exists());
 
@@ -185,7 +185,7 @@ fn disk_failure_stops_only_the_affected_broker() {
     run_with_timeout(async {
         let cluster = start(3).await;
         let client = connect(&cluster).await;
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         append(&producer, "a").await;
         let leader = cluster.leader().await.unwrap();
         fs::remove_dir_all(cluster.dir().path().join(format!("broker-{leader}"))).unwrap();
@@ -210,7 +210,7 @@ fn restart_fails_on_a_corrupt_data_directory() {
     run_with_timeout(async {
         let cluster = start(1).await;
         let client = connect(&cluster).await;
-        append(&open(&client).await, "a").await;
+        append(&open_producer(&client).await, "a").await;
         let broker = BrokerId(1);
         cluster.terminate(broker).await.unwrap();
         let data = cluster.dir().path().join("broker-1");
@@ -242,7 +242,7 @@ fn builder_settings_override_the_config_files() {
 }
 
 /// Returns the indexes of the checkpoints in ascending order, starting with the initial one at index 0.
-fn checkpoints(data: &Path) -> Vec<u64> {
+fn checkpoint_indexes(data: &Path) -> Vec<u64> {
     let files = fs::read_dir(data).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
     let index = |name: String| name.strip_prefix("checkpoint-")?.parse().ok();
     let mut all: Vec<u64> = files.filter_map(index).collect();
@@ -256,7 +256,7 @@ fn restart_uses_the_newest_readable_checkpoint() {
         let settings = PartialConfig { checkpoint_entries: Some(10), ..PartialConfig::default() };
         let cluster = Cluster::builder().brokers(3).settings(settings).start().await.unwrap();
         let client = connect(&cluster).await;
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         client.kv().put("a", "1").await.unwrap();
         for number in 0..100 {
             assert_eq!(append(&producer, "x").await, number);
@@ -265,7 +265,7 @@ fn restart_uses_the_newest_readable_checkpoint() {
             // Broker 1 shuts down gracefully, and the others are killed.
             if id == BrokerId(1) { cluster.terminate(id).await } else { cluster.kill(id).await }.unwrap();
             let data = cluster.dir().path().join(format!("broker-{id}"));
-            let indexes = checkpoints(&data);
+            let indexes = checkpoint_indexes(&data);
             assert!(
                 indexes[0] == 0 && indexes.len() == 3 && indexes[2] > 50,
                 "the genesis and two more: {indexes:?}"
@@ -277,7 +277,7 @@ fn restart_uses_the_newest_readable_checkpoint() {
         for id in cluster.brokers() {
             cluster.restart(id).await.unwrap();
         }
-        let again = open(&client).await;
+        let again = open_producer(&client).await;
         assert_eq!(again.initial_state().next.0, 100, "the producer's next sequence number is recovered");
         assert_eq!(append(&again, "y").await, 100);
         assert_eq!(client.kv().get("a").await.unwrap().unwrap().value.as_deref(), Some(&b"1"[..]));
@@ -295,7 +295,7 @@ fn one_client_can_have_hundreds_of_readers() {
         for _ in 0..300 {
             readers.push(client.tail(Offset(0)).await.unwrap());
         }
-        append(&open(&client).await, "for all").await;
+        append(&open_producer(&client).await, "for all").await;
         for reader in &mut readers {
             assert_eq!(reader.recv().await.unwrap().value.unwrap(), "for all");
         }

@@ -14,14 +14,14 @@ const RECORDS: u64 = 120;
 /// Size of one record in bytes. The records together exceed one write of a restore.
 const RECORD_BYTES: usize = 50_000;
 
-async fn backup_of_a_cluster(file: &Path) {
+async fn write_cluster_backup(file: &Path) {
     let cluster = Cluster::start(1).await.unwrap();
     let client = Client::connect(&cluster.client_config()).await.unwrap();
     let producer = client.producer("import").open().await.unwrap();
     for number in 0..RECORDS {
         producer.append(Record::new(vec![number as u8; RECORD_BYTES])).await.unwrap();
     }
-    let (mut backup, mut bytes) = (client.backup().await.unwrap(), Vec::new());
+    let (mut backup, mut bytes) = (client.cluster().backup().await.unwrap(), Vec::new());
     while let Some(chunk) = backup.next().await.unwrap() {
         bytes.extend_from_slice(&chunk);
     }
@@ -37,7 +37,7 @@ fn copy_dir(dir: &Path, copy: &Path) {
 async fn killed_restore_leaves_no_usable_directory_and_can_be_repeated() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = temp_dir.path().join("backup");
-    backup_of_a_cluster(&file).await;
+    write_cluster_backup(&file).await;
     let backup = BackupFile::open(&file).unwrap();
     // Replace the backup file with a newer one while the restore is running.
     fs::write(temp_dir.path().join("next"), "another one").unwrap();
@@ -85,7 +85,7 @@ async fn killed_restore_leaves_no_usable_directory_and_can_be_repeated() {
             |_, _| {},
         )
         .unwrap();
-        assert_eq!(restored.end, Offset(RECORDS));
+        assert_eq!(restored.end_offset, Offset(RECORDS));
         let cluster = Cluster::builder().data(&copy).start().await.unwrap();
         let client = Client::connect(&cluster.client_config()).await.unwrap();
         let mut tail = client.tail(Offset(0)).await.unwrap();

@@ -235,19 +235,19 @@ fn concurrent_cas_increments_are_exact_despite_leader_crashes() {
 struct WatchMirror {
     watcher: Watcher,
     keys: BTreeMap<Bytes, Bytes>,
-    until: Revision,
+    applied_revision: Revision,
 }
 
 impl WatchMirror {
     async fn new(kv: &Kv, watch: WatchQuery) -> Self {
         let watcher = kv.watch(watch).await.unwrap();
-        Self { watcher, keys: BTreeMap::new(), until: Revision(0) }
+        Self { watcher, keys: BTreeMap::new(), applied_revision: Revision(0) }
     }
 
     /// Applies the watcher's events up to revision `until`. Returns the new events as text.
     async fn catch_up(&mut self, until: Revision) -> Vec<String> {
         let mut events = Vec::new();
-        while self.until < until {
+        while self.applied_revision < until {
             match timeout(EVENT_TIMEOUT, self.watcher.recv()).await.expect("no watch event arrived").unwrap()
             {
                 WatchEvent::Reset => {
@@ -255,7 +255,7 @@ impl WatchMirror {
                     events.push("begin".to_owned());
                 }
                 WatchEvent::Changed(changed) => events.push(self.apply(changed)),
-                WatchEvent::Progress(revision) => self.until = revision,
+                WatchEvent::Progress(revision) => self.applied_revision = revision,
             }
         }
         events
@@ -452,7 +452,7 @@ fn followers_serve_reads_and_the_last_broker_serves_only_stale_reads() {
         client.producer("last").open().await.unwrap().append(Record::new("last")).await.unwrap();
         let brokers = cluster.brokers();
         for broker in &brokers {
-            while client.status(*broker, EVENT_TIMEOUT).await.unwrap().status.end < Offset(1) {
+            while client.cluster().status(*broker, EVENT_TIMEOUT).await.unwrap().status.end < Offset(1) {
                 tokio::task::yield_now().await;
             }
         }
@@ -546,14 +546,14 @@ fn every_error_includes_the_cause_of_an_unreachable_cluster() {
         let client = Client::connect(&config).await.unwrap();
         let producer = client.producer("p").open().await.unwrap();
         cluster.terminate(BrokerId(1)).await.unwrap();
-        client.health().wait_for(|health| health.link_error().is_some()).await.unwrap();
+        client.health().wait_for(|health| health.most_serious_link_error().is_some()).await.unwrap();
         let kv = client.kv();
         let (append, open, get, put, grant) = tokio::join!(
             producer.append(Record::new("a")),
             client.producer("q").open(),
             kv.get("a"),
             kv.put("a", "1"),
-            client.grant(Duration::from_secs(10)),
+            client.leases().grant(Duration::from_secs(10)),
         );
         let errors: [Box<dyn Error>; 5] = [
             append.unwrap_err().into(),

@@ -28,12 +28,12 @@ fn key(number: usize, bytes: usize) -> Bytes {
     ("x".repeat(bytes - number.len()) + &number).into()
 }
 
-fn on_lease(lease: ProducerId, keys: impl Iterator<Item = Bytes>) -> impl Iterator<Item = Op> {
+fn puts_with_lease(lease: ProducerId, keys: impl Iterator<Item = Bytes>) -> impl Iterator<Item = Op> {
     keys.map(move |key| Op::put(key, "v").with_lease(lease))
 }
 
 /// Reads one page, which has to fit its frame.
-fn page(cluster: &mut ManualCluster, query: RangeQuery, history: bool) -> RangeResult {
+fn read_page(cluster: &mut ManualCluster, query: RangeQuery, history: bool) -> RangeResult {
     let response = cluster.call(RangeRequest { query, history }.into());
     frame::encode_response(RequestId(1), &response).unwrap();
     let Response::Range(page) = response else { panic!("{response:?}") };
@@ -43,10 +43,10 @@ fn page(cluster: &mut ManualCluster, query: RangeQuery, history: bool) -> RangeR
 #[test]
 fn lease_expires_next_to_a_lease_with_many_long_keys() {
     let mut cluster = ManualCluster::with_leader();
-    let [full, short, long] = [3_600_000, 500, 3_600_000].map(|ttl_ms| cluster.grant(ttl_ms));
-    (0..150).for_each(|number| cluster.commit(on_lease(full, [key(number, 503)].into_iter())));
-    cluster.commit([Op::put(format!("y{}", "x".repeat(1000)), "v").with_lease(short)]);
-    cluster.commit([Op::put("z", "v").with_lease(long)]);
+    let [full, short, long] = [3_600_000, 500, 3_600_000].map(|ttl_ms| cluster.grant_lease(ttl_ms));
+    (0..150).for_each(|number| cluster.commit_ops(puts_with_lease(full, [key(number, 503)].into_iter())));
+    cluster.commit_ops([Op::put(format!("y{}", "x".repeat(1000)), "v").with_lease(short)]);
+    cluster.commit_ops([Op::put("z", "v").with_lease(long)]);
     cluster.advance_ticks(200);
     assert_eq!(cluster.core(1).state().kv().len(), 151);
     assert!(cluster.core(1).panics().is_empty());
@@ -55,9 +55,9 @@ fn lease_expires_next_to_a_lease_with_many_long_keys() {
 #[test]
 fn a_checkpoint_with_many_long_keys_on_a_lease_can_be_read() {
     let mut cluster = ManualCluster::with_leader();
-    let [first, second] = [3_600_000; 2].map(|ttl_ms| cluster.grant(ttl_ms));
-    cluster.commit([Op::put("y", "v").with_lease(second)]);
-    cluster.commit(on_lease(first, (0..150).map(|number| key(number, 503))));
+    let [first, second] = [3_600_000; 2].map(|ttl_ms| cluster.grant_lease(ttl_ms));
+    cluster.commit_ops([Op::put("y", "v").with_lease(second)]);
+    cluster.commit_ops(puts_with_lease(first, (0..150).map(|number| key(number, 503))));
     let read = CoreStartupState::from_checkpoint(&cluster.core(1).checkpoint().unwrap()).unwrap();
     assert_eq!(read.state().hash(), cluster.core(1).state().hash());
 }
@@ -66,7 +66,7 @@ fn a_checkpoint_with_many_long_keys_on_a_lease_can_be_read() {
 fn a_transaction_whose_response_is_too_large_writes_nothing() {
     let mut cluster = ManualCluster::with_leader();
     for first in (0..3000).step_by(500) {
-        cluster.commit((first..first + 500).map(|number| Op::put(key(number, 100), vec![b'v'; 1000])));
+        cluster.commit_ops((first..first + 500).map(|number| Op::put(key(number, 100), vec![b'v'; 1000])));
     }
     let add_and_get = |gets| {
         let gets = (0..gets).map(|number| Op::get(RangeQuery::new(KeyRange::One(key(number, 100)))));
@@ -85,7 +85,7 @@ fn a_transaction_whose_response_is_too_large_writes_nothing() {
 #[test]
 fn compares_of_a_large_value_are_charged_by_its_size() {
     let mut cluster = ManualCluster::with_leader();
-    cluster.commit([Op::put("b", vec![b'v'; 900_000])]);
+    cluster.commit_ops([Op::put("b", vec![b'v'; 900_000])]);
     let compares = |count| {
         let compare = Compare::Value(KeyRange::one("b"), CompareOp::Greater, "a".into());
         vec![compare; count].into_iter().fold(Transaction::new().then(Op::put("a", "1")), Transaction::when)
@@ -111,14 +111,15 @@ fn nested_intervals_delete_each_key_once() {
     let mut cluster = ManualCluster::with_leader();
     let prefix = |number: usize| "p".repeat(number + 1);
     for first in (0..600).step_by(200) {
-        cluster.commit((first..first + 200).map(|number| Op::put(format!("{:a<4002}", prefix(number)), "")));
+        cluster
+            .commit_ops((first..first + 200).map(|number| Op::put(format!("{:a<4002}", prefix(number)), "")));
     }
     let meter = CostMeter::start();
-    cluster.commit((0..600).rev().map(|number| Op::delete(KeyRange::prefix(prefix(number)))));
+    cluster.commit_ops((0..600).rev().map(|number| Op::delete(KeyRange::prefix(prefix(number)))));
     assert!(
-        meter.units() < 3 * TRANSACTION_WORK_UNITS_MAX as u64,
+        meter.units_used() < 3 * TRANSACTION_WORK_UNITS_MAX as u64,
         "three brokers use {} work units",
-        meter.units()
+        meter.units_used()
     );
     assert!(cluster.core(1).state().kv().is_empty());
 }
@@ -127,10 +128,10 @@ fn nested_intervals_delete_each_key_once() {
 fn a_descending_list_continues_after_the_longest_key() {
     let mut cluster = ManualCluster::with_leader();
     let keys: Vec<_> = (0..3).map(|number| key(number, KV_KEY_BYTES_MAX)).collect();
-    keys.iter().for_each(|key| cluster.commit([Op::put(key.clone(), vec![b'v'; 500_000])]));
+    keys.iter().for_each(|key| cluster.commit_ops([Op::put(key.clone(), vec![b'v'; 500_000])]));
     let (mut listed, mut next) = (Vec::new(), Some(RangeQuery::new(KeyRange::all()).descending()));
     while let Some(query) = next {
-        let page = page(&mut cluster, query.clone(), false);
+        let page = read_page(&mut cluster, query.clone(), false);
         next = query.next_page(&page);
         listed.extend(page.page.items.into_iter().map(|item| item.key));
     }
@@ -142,22 +143,22 @@ fn the_deletions_in_the_history_of_a_long_key_count_towards_its_pages() {
     let mut cluster = ManualCluster::with_leader();
     let key = key(0, KV_KEY_BYTES_MAX);
     for _ in 0..200 {
-        cluster.commit([Op::put(key.clone(), "v")]);
-        cluster.commit([Op::delete(KeyRange::One(key.clone()))]);
+        cluster.commit_ops([Op::put(key.clone(), "v")]);
+        cluster.commit_ops([Op::delete(KeyRange::One(key.clone()))]);
     }
-    let first = page(&mut cluster, RangeQuery::new(KeyRange::One(key.clone())), true).page;
+    let first = read_page(&mut cluster, RangeQuery::new(KeyRange::One(key.clone())), true).page;
     let before = Revision(first.items.last().unwrap().modified.0 - 1);
-    let second = page(&mut cluster, RangeQuery::new(KeyRange::One(key)).at(before), true).page;
+    let second = read_page(&mut cluster, RangeQuery::new(KeyRange::One(key)).at(before), true).page;
     assert_eq!((first.items.len() + second.items.len(), second.rest), (400, None));
 }
 
 #[test]
 fn a_key_of_a_full_lease_can_be_written_again() {
     let mut cluster = ManualCluster::with_leader();
-    let lease = cluster.grant(3_600_000);
+    let lease = cluster.grant_lease(3_600_000);
     let count = LEASE_KEYS_BYTES_MAX / deletion_bytes_max(&key(0, 1016));
-    cluster.commit(on_lease(lease, (0..count).map(|number| key(number, 1016))));
-    cluster.commit(on_lease(lease, [key(0, 1016)].into_iter()));
+    cluster.commit_ops(puts_with_lease(lease, (0..count).map(|number| key(number, 1016))));
+    cluster.commit_ops(puts_with_lease(lease, [key(0, 1016)].into_iter()));
     let response = cluster.transact(Transaction::new().then(Op::put("one more", "").with_lease(lease)));
     assert!(matches!(
         response,
@@ -169,8 +170,8 @@ fn a_key_of_a_full_lease_can_be_written_again() {
 fn leases_with_many_keys_expire_in_separate_entries() {
     let mut cluster = ManualCluster::with_leader();
     for first in [0, 5000, 10_000] {
-        let lease = cluster.grant(500);
-        cluster.commit(on_lease(lease, (first..first + 5000).map(|number| key(number, 6))));
+        let lease = cluster.grant_lease(500);
+        cluster.commit_ops(puts_with_lease(lease, (first..first + 5000).map(|number| key(number, 6))));
     }
     let before = cluster.core(1).applied_index();
     cluster.advance_ticks(200);
@@ -181,7 +182,7 @@ fn leases_with_many_keys_expire_in_separate_entries() {
 #[test]
 fn hundreds_of_queued_revocations_all_succeed() {
     let mut cluster = ManualCluster::with_leader();
-    let leases: Vec<_> = (0..300).map(|_| cluster.grant(3_600_000)).collect();
+    let leases: Vec<_> = (0..300).map(|_| cluster.grant_lease(3_600_000)).collect();
     leases.into_iter().for_each(|session| _ = cluster.send(RevokeRequest { session }.into()));
     cluster.run_until_idle();
     let responses: Vec<_> =
@@ -193,11 +194,11 @@ fn hundreds_of_queued_revocations_all_succeed() {
 fn status_reports_the_fullest_of_many_quotas() {
     let mut cluster = ManualCluster::with_leader();
     let client = |number: usize| format!("{number:c>255}");
-    cluster.commit((0..400).flat_map(|number| {
+    cluster.commit_ops((0..400).flat_map(|number| {
         let rules = [AclRule::Write(format!("t{number}/")), AclRule::Limit(QuotaKind::Keys, 1000)];
-        rules.map(|rule| Op::put(rule.key(&client(number)), ""))
+        rules.map(|rule| Op::put(rule.storage_key(&client(number)), ""))
     }));
-    cluster.commit([Op::put("t399/key", vec![b'v'; 900])]);
+    cluster.commit_ops([Op::put("t399/key", vec![b'v'; 900])]);
     let response = cluster.call(GetStatusRequest.into());
     frame::encode_response(RequestId(1), &response).unwrap();
     let Response::GetStatus(report) = response else { panic!("{response:?}") };
@@ -209,10 +210,11 @@ fn status_reports_the_fullest_of_many_quotas() {
 fn old_values_of_long_keys_are_relocated_so_that_the_log_is_freed() {
     let mut cluster = ManualCluster::with_leader();
     for first in [0, 200] {
-        cluster.commit((first..first + 200).map(|number| Op::put(key(number, 4000), [b'v'; 20].to_vec())));
+        cluster
+            .commit_ops((first..first + 200).map(|number| Op::put(key(number, 4000), [b'v'; 20].to_vec())));
     }
     cluster.call(RetainRequest { oldest: None, history_ms: Some(0) }.into());
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next);
     (0..2).for_each(|_| write_checkpoint(&mut cluster, 1));
@@ -225,7 +227,7 @@ fn old_values_of_long_keys_are_relocated_so_that_the_log_is_freed() {
 fn a_bulk_deletion_waits_while_too_many_are_pending() {
     let mut cluster = ManualCluster::with_leader();
     let count = BULK_DELETION_KEYS + BULK_DELETIONS_MAX + 1;
-    cluster.commit((0..count).flat_map(|number| [6, 7].map(|bytes| Op::put(key(number, bytes), ""))));
+    cluster.commit_ops((0..count).flat_map(|number| [6, 7].map(|bytes| Op::put(key(number, bytes), ""))));
     // Each interval has one key more than the one before it.
     let nested = |key_bytes, intervals| {
         let keys = |more| KeyRange::between(key(0, key_bytes), key(BULK_DELETION_KEYS + more, key_bytes));
@@ -244,7 +246,7 @@ fn a_bulk_deletion_waits_while_too_many_are_pending() {
         matches!(rejection, Rejection::TooMany { of: LimitedResourceKind::BulkDeletions, .. }),
         "{rejection}"
     );
-    assert_eq!(rejection.class(), RetryClass::Backoff, "the client retries");
+    assert_eq!(rejection.retry_class(), RetryClass::Backoff, "the client retries");
     assert_eq!(
         cluster.core(1).state().kv().pending_bulk_deletions(),
         0,
@@ -256,7 +258,7 @@ fn a_bulk_deletion_waits_while_too_many_are_pending() {
 #[test]
 fn replay_from_revision_zero_may_start_with_a_partial_revision() {
     let mut cluster = ManualCluster::with_leader();
-    cluster.commit((0..3).map(|number| Op::put(key(number, 8), vec![0; 200_000])));
+    cluster.commit_ops((0..3).map(|number| Op::put(key(number, 8), vec![0; 200_000])));
     cluster.call(
         WatchQuery { replay_from_log: true, ..WatchQuery::new(KeyRange::all()).since(Revision(0)) }.into(),
     );

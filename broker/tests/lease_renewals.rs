@@ -17,7 +17,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const TTL: Duration = Duration::from_secs(600);
 
 /// Grants leases that no task renews.
-async fn grant(client: &Client, count: u128, ttl: Duration) -> Vec<ProducerId> {
+async fn grant_leases(client: &Client, count: u128, ttl: Duration) -> Vec<ProducerId> {
     let mut leases = Vec::new();
     for number in 0..count {
         let (instance, ttl_ms) = (Instance(number.to_le_bytes()), ttl.as_millis().try_into().unwrap());
@@ -40,7 +40,7 @@ async fn renew_for_twice_the_ttl(client: &Client, leases: &[ProducerId]) {
 /// Returns the remaining TTL of the first live lease from `first` on, in whole minutes, rounded to the nearest.
 async fn minutes_left(client: &Client, first: ProducerId) -> Option<u64> {
     let listing =
-        client.read(ListLeasesRequest::one(first, Bytes::new()), ReadConsistency::Any).await.unwrap();
+        client.read(ListLeasesRequest::for_session(first, Bytes::new()), ReadConsistency::Any).await.unwrap();
     listing.leases.first().map(|lease| (lease.remaining_ms + 30_000) / 60_000)
 }
 
@@ -84,7 +84,7 @@ fn idle_lock_holders_waiters_and_groups_write_under_10_mb_a_day() {
 fn lease_expires_one_ttl_after_its_last_unlogged_renewal() {
     simulate(2, 3, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let leases = grant(&client, 1, TTL).await;
+        let leases = grant_leases(&client, 1, TTL).await;
         renew_for_twice_the_ttl(&client, &leases).await;
         for expected in (1..10).rev() {
             sleep(MINUTE).await;
@@ -101,7 +101,7 @@ fn only_the_first_election_after_a_renewal_restarts_the_ttl() {
         simulate(3, 3, async move |cluster| {
             let client = cluster.client().await.unwrap();
             // One entry extends fewer leases than this.
-            let leases = grant(&client, 1100, TTL).await;
+            let leases = grant_leases(&client, 1100, TTL).await;
             renew_for_twice_the_ttl(&client, &leases).await;
             sleep(2 * MINUTE).await;
             match is_full_restart {
@@ -125,7 +125,7 @@ fn only_the_first_election_after_a_renewal_restarts_the_ttl() {
 fn election_does_not_extend_a_renewed_lease_of_more_than_an_hour() {
     simulate(4, 3, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let leases = grant(&client, 1, 61 * MINUTE).await;
+        let leases = grant_leases(&client, 1, 61 * MINUTE).await;
         renew_for_twice_the_ttl(&client, &leases).await;
         sleep(30 * MINUTE).await;
         replace_leader(&cluster).await;
@@ -139,7 +139,7 @@ fn restarted_broker_that_wins_an_election_continues_the_log_time_of_a_voter() {
     for seed in 0..8 {
         elected_restarted += simulate(seed, 3, async |cluster| {
             let client = cluster.client().await.unwrap();
-            let leases = grant(&client, 1, TTL).await;
+            let leases = grant_leases(&client, 1, TTL).await;
             sleep(4 * MINUTE).await;
             let leader = cluster.leader().await.unwrap();
             let follower = cluster.brokers().into_iter().find(|id| *id != leader).unwrap();

@@ -18,16 +18,16 @@ use crate::harness::{connect, with_cluster};
 
 const TTL: Duration = Duration::from_secs(2);
 
-fn put(key: &'static str, lease: LeaseId) -> Transaction {
+fn put_with_lease(key: &'static str, lease: LeaseId) -> Transaction {
     Transaction::new().then(Op::put(key, "here").with_lease(lease))
 }
 
-async fn get(client: &Client, session: LeaseId) -> LeaseInfo {
+async fn lease_info(client: &Client, session: LeaseId) -> LeaseInfo {
     client
-        .call(ListLeasesRequest::one(session.into(), Bytes::new()))
+        .call(ListLeasesRequest::for_session(session.into(), Bytes::new()))
         .await
         .unwrap()
-        .only(session.into())
+        .into_lease_info(session.into())
         .unwrap()
 }
 
@@ -51,7 +51,8 @@ fn rejected_writes_leave_no_sessions_behind() {
         };
         let before = sessions().await;
         for _ in 0..20 {
-            let (bad, good) = tokio::join!(kv.transact(put("a", unknown_lease)), kv.put("b", "beside it"));
+            let (bad, good) =
+                tokio::join!(kv.transact(put_with_lease("a", unknown_lease)), kv.put("b", "beside it"));
             assert_eq!(rejection(bad.unwrap_err()), Rejection::NoSuchLease { lease: unknown_lease });
             good.unwrap();
         }
@@ -67,7 +68,7 @@ fn client_renews_many_leases_and_notices_a_revoked_one() {
             leases.push(client.lease(TTL).await.unwrap());
         }
         let revoked = leases.swap_remove(7);
-        connect(&cluster).await.revoke(revoked.id()).await.unwrap();
+        connect(&cluster).await.leases().revoke(revoked.id()).await.unwrap();
         let started = Instant::now();
         revoked.lost().await;
         assert!(started.elapsed() < TTL, "the holder notices at the next renewal");
@@ -75,7 +76,7 @@ fn client_renews_many_leases_and_notices_a_revoked_one() {
         assert!(timeout(2 * TTL, leases[0].lost()).await.is_err(), "it is kept alive");
         for lease in &leases {
             assert!(!lease.remaining().is_zero());
-            get(&client, lease.id()).await;
+            lease_info(&client, lease.id()).await;
         }
     });
 }
@@ -86,24 +87,27 @@ fn revoking_a_lease_deletes_its_keys_atomically() {
         let kv = client.kv();
         let lease = client.lease(TTL).await.unwrap();
         for key in ["a", "b", "c"] {
-            kv.transact(put(key, lease.id())).await.unwrap();
+            kv.transact(put_with_lease(key, lease.id())).await.unwrap();
         }
         assert_eq!(kv.get("a").await.unwrap().unwrap().lease, Some(lease.id()));
         kv.put("b", "stays: it was put without the lease").await.unwrap();
-        let info = get(&client, lease.id()).await;
+        let info = lease_info(&client, lease.id()).await;
         assert_eq!(info.keys, ["a", "c"]);
         let before = kv.revision().await.unwrap().0;
         let id = lease.id();
-        assert!(client.retire(id.into(), Epoch(1)).await.is_err(), "a lease has no name to retire");
+        assert!(
+            client.producers().retire(id.into(), Epoch(1)).await.is_err(),
+            "a lease has no name to retire"
+        );
         lease.revoke().await.unwrap();
         assert_eq!(kv.revision().await.unwrap().0, before.plus(1), "in one revision");
         assert!(kv.get("a").await.unwrap().is_none() && kv.get("c").await.unwrap().is_none());
         assert!(kv.get("b").await.unwrap().is_some());
-        client.revoke(id).await.expect("revocation is idempotent");
+        client.leases().revoke(id).await.expect("revocation is idempotent");
         let gone = Rejection::NoSuchLease { lease: id };
-        assert_eq!(rejection(kv.transact(put("d", id)).await.unwrap_err()), gone);
+        assert_eq!(rejection(kv.transact(put_with_lease("d", id)).await.unwrap_err()), gone);
         let unknown_lease = LeaseId(1_000_000);
-        let error = client.revoke(unknown_lease).await.unwrap_err();
+        let error = client.leases().revoke(unknown_lease).await.unwrap_err();
         assert!(
             matches!(error, CallError::Rejected(Rejection::NoSuchLease { lease }) if lease == unknown_lease),
             "{error}"
@@ -115,7 +119,7 @@ fn revoking_a_lease_deletes_its_keys_atomically() {
 fn renewed_lease_survives_a_leader_change() {
     with_cluster(3, |cluster, client| async move {
         let lease = client.lease(TTL).await.unwrap();
-        client.kv().transact(put("a", lease.id())).await.unwrap();
+        client.kv().transact(put_with_lease("a", lease.id())).await.unwrap();
         let leader = cluster.ready().await.unwrap();
         cluster.kill(leader).await.unwrap();
         // Wait for more than twice the TTL.
@@ -140,7 +144,7 @@ fn unrenewed_lease_expires_but_not_before_its_ttl() {
             .await
             .unwrap()
             .id;
-        kv.transact(put("a", lease.into())).await.unwrap();
+        kv.transact(put_with_lease("a", lease.into())).await.unwrap();
         while kv.get("a").await.unwrap().is_some() {}
         assert!(started.elapsed() >= Duration::from_millis(ttl_ms), "after {:?}", started.elapsed());
     });
@@ -157,7 +161,7 @@ fn waiters_acquire_a_lock_in_fifo_order() {
 
         let waits = tokio::spawn(second.lock("l").acquire());
         let queue = async |length| {
-            while client.lock_entries("l").await.unwrap().len() < length {
+            while client.locks().entries("l").await.unwrap().len() < length {
                 tokio::task::yield_now().await;
             }
         };
@@ -182,12 +186,12 @@ fn waiter_whose_lease_is_revoked_requeues() {
         let other = connect(&cluster).await;
         let waiting = tokio::spawn(async move { other.lock("a").ttl(TTL).value("waits").acquire().await });
         let lease = loop {
-            let mut entries = client.lock_entries("a").await.unwrap();
+            let mut entries = client.locks().entries("a").await.unwrap();
             if entries.len() == 2 {
                 break entries.remove(1).lease;
             }
         };
-        client.revoke(lease).await.unwrap();
+        client.leases().revoke(lease).await.unwrap();
         held.release().await.unwrap();
         assert!(waiting.await.unwrap().unwrap().token() > Token(0));
     });
@@ -257,7 +261,7 @@ fn range_of_reserved_keys_is_outside_every_fence() {
                 1,
                 "{scope}"
             );
-            assert!(client.remove_fence(scope).await.unwrap());
+            assert!(client.fences().remove(scope).await.unwrap());
         }
     });
 }
@@ -294,7 +298,7 @@ fn only_the_lock_holder_can_write_to_a_fenced_scope() {
         others.put("g/a", "2").await.unwrap();
 
         // After the lease has ended, no client may write until the next holder acquires the lock.
-        other.revoke(holder.lease().id()).await.unwrap();
+        other.leases().revoke(holder.lease().id()).await.unwrap();
         assert_eq!(rejection(kv.put("g/a", "3").await.unwrap_err()), fenced(false));
         let AppendError::Failed(NotAppliedError::Rejected(Rejection::FencingTokenRequired {
             is_held: false,
@@ -320,19 +324,19 @@ fn only_the_lock_holder_can_write_to_a_fenced_scope() {
         let fenced_by_next =
             Rejection::FencingTokenRequired { scope: scope.clone(), token: next.token(), is_held: true };
         assert_eq!(rejection(kv.put("g/a", "5").await.unwrap_err()), fenced_by_next);
-        let [late] = &other.stale_holders("l").await.unwrap()[..] else {
+        let [late] = &other.locks().stale_holders("l").await.unwrap()[..] else {
             panic!("expected one superseded holder")
         };
         assert_eq!((late.entry.token, &late.scope), (Some(holder.token()), &scope));
-        assert!(other.stale_holders("m").await.unwrap().is_empty());
-        let fences = client.fences().await.unwrap();
+        assert!(other.locks().stale_holders("m").await.unwrap().is_empty());
+        let fences = client.fences().list().await.unwrap();
         let held: Vec<_> = fences.iter().map(|guard| (guard.scope.clone(), guard.is_held)).collect();
         assert_eq!(held, [(scope, true), (p, false), (q, false)]);
 
         let overlapping = other.lock("m").fence(FenceScope::Log).acquire().await.unwrap_err();
         let LockError::Kv(overlapping) = overlapping else { panic!("{overlapping}") };
         assert!(matches!(rejection(overlapping), Rejection::FenceOverlaps { .. }));
-        assert!(client.holders("m").await.unwrap().is_empty(), "the lock was not acquired either");
+        assert!(client.locks().holders("m").await.unwrap().is_empty(), "the lock was not acquired either");
     });
 }
 
@@ -341,7 +345,7 @@ fn transaction_of_a_lost_lock_is_not_applied() {
     with_cluster(1, |_cluster, client| async move {
         let first = client.lock("l").acquire().await.unwrap();
         let stale = first.transaction().then(Op::put("a", "b"));
-        client.revoke(first.lease().id()).await.unwrap();
+        client.leases().revoke(first.lease().id()).await.unwrap();
         assert!(
             client.kv().transact(stale).await.unwrap().failed_compare.is_some(),
             "the lock is no longer held"
@@ -352,7 +356,7 @@ fn transaction_of_a_lost_lock_is_not_applied() {
 #[test]
 fn an_election_can_be_observed() {
     with_cluster(3, |cluster, client| async move {
-        let mut observer = connect(&cluster).await.observe("e").await.unwrap();
+        let mut observer = connect(&cluster).await.locks().watch_holder("e").await.unwrap();
         assert_eq!(observer.next().await.unwrap(), None);
         let mut last = Token(0);
         for name in ["a", "b"] {
@@ -395,7 +399,7 @@ fn ids_are_unique_and_reserved_ids_are_gapless() {
         let (one, two) = (ids.reserve(5, minute).await.unwrap(), ids.reserve(5, minute).await.unwrap());
         assert_eq!((one.range.clone(), two.range.clone()), (0..5, 5..10));
         ids.confirm(&two).await.unwrap();
-        client.revoke(two.claim).await.unwrap();
+        client.leases().revoke(two.claim).await.unwrap();
         ids.confirm(&two).await.expect("confirming is idempotent, even after the reservation has ended");
         let wrong = IdReservation { range: two.range.start..two.range.end + 1, claim: two.claim };
         assert!(
@@ -408,7 +412,7 @@ fn ids_are_unique_and_reserved_ids_are_gapless() {
         assert!(matches!(ids.confirm(&one).await, Err(IdAllocationError::NotReserved)));
         let again = ids.reserve(2, minute).await.unwrap();
         assert_eq!(again.range, 0..2, "returned ids are reused first");
-        client.revoke(again.claim).await.unwrap();
+        client.leases().revoke(again.claim).await.unwrap();
         let stats = ids.stats().await.unwrap();
         assert_eq!((stats.next, stats.reserved.len(), &stats.free[..]), (10, 0, &[0..2, 2..5][..]));
         for expected in [0..2, 2..5, 10..13] {

@@ -13,7 +13,7 @@ use sequor_client::{
 use sequor_jobs::{HostIdentity, JobsExt, RebootLockError, TaskError};
 use sequor_sim::simulate;
 
-use crate::record_helpers::{append, open};
+use crate::record_helpers::{append, open_producer};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -48,16 +48,16 @@ async fn create_lagging_group(client: &Client) {
 fn seek_outside_the_log_is_rejected() {
     with_client(async |client| {
         create_lagging_group(&client).await;
-        client.trim(Offset(1)).await.unwrap();
+        client.cluster().trim_log(Offset(1)).await.unwrap();
         for outside in [0, 6] {
             assert_fails!(
-                client.seek("g", Offset(outside)).await,
+                client.groups().seek("g", Offset(outside)).await,
                 ConsumerError::Call(CallError::Rejected(Rejection::OffsetOutOfRange { .. }))
             );
         }
-        assert_eq!(client.groups().await.unwrap()[0].position, Offset(2));
+        assert_eq!(client.groups().list().await.unwrap()[0].position, Offset(2));
         for inside in [1, 5] {
-            assert!(client.seek("g", Offset(inside)).await.unwrap());
+            assert!(client.groups().seek("g", Offset(inside)).await.unwrap());
         }
     });
 }
@@ -67,15 +67,19 @@ fn trim_deletes_unprocessed_records_only_on_request() {
     with_client(async |client| {
         create_lagging_group(&client).await;
         assert_eq!(
-            client.trim(Offset(5)).await.unwrap_err().to_string(),
+            client.cluster().trim_log(Offset(5)).await.unwrap_err().to_string(),
             "nothing was trimmed: the consumer group g has not processed 3 records, starting at offset 2"
         );
         assert_eq!(client.end().await.unwrap().first, Offset(0));
         for (policy, first) in [(UnprocessedPolicy::Keep, 2), (UnprocessedPolicy::Delete, 4)] {
-            let trimmed = client.trim_with(Offset(4), policy).await.unwrap();
+            let trimmed = client.cluster().trim_log_with(Offset(4), policy).await.unwrap();
             assert_eq!((trimmed.first, trimmed.unprocessed.len()), (Offset(first), 1));
         }
-        assert_eq!(client.trim(Offset(4)).await.unwrap(), Offset(4), "lost records do not block a trim");
+        assert_eq!(
+            client.cluster().trim_log(Offset(4)).await.unwrap(),
+            Offset(4),
+            "lost records do not block a trim"
+        );
     });
 }
 
@@ -94,9 +98,9 @@ fn empty_group_name_is_rejected() {
 #[test]
 fn append_once_rejects_a_producer_with_aborted_sequence_numbers() {
     with_client(async |client| {
-        let state = open(&client).await.initial_state().clone();
-        client.resolve(state.id, state.epoch, Sequence(0), true).await.unwrap();
-        append(&open(&client).await, "b").await;
+        let state = open_producer(&client).await.initial_state().clone();
+        client.producers().resolve(state.id, state.epoch, Sequence(0), true).await.unwrap();
+        append(&open_producer(&client).await, "b").await;
         assert_fails!(
             client.append_once("p", records(["a", "b", "c"])).await,
             AppendOnceError::Aborted { indexes, .. } if *indexes == (0..1)
@@ -107,12 +111,12 @@ fn append_once_rejects_a_producer_with_aborted_sequence_numbers() {
 #[test]
 fn append_once_detects_a_change_before_the_last_record_even_after_a_trim() {
     with_client(async |client| {
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         let mut batch = BatchBuilder::with_limits(3, BATCH_BYTES_MAX);
         records(["a", "b", "c"]).iter().try_for_each(|record| batch.push(record)).unwrap();
         producer.send_batch(batch).await.unwrap().await.unwrap();
         for first in [0, 3] {
-            client.trim(Offset(first)).await.unwrap();
+            client.cluster().trim_log(Offset(first)).await.unwrap();
             assert_fails!(
                 client.append_once("p", records(["A", "b", "c", "d"])).await,
                 AppendOnceError::Changed { indexes, .. } if *indexes == (0..3)
@@ -125,7 +129,7 @@ fn append_once_detects_a_change_before_the_last_record_even_after_a_trim() {
 #[test]
 fn append_once_rejects_a_producer_that_wrote_a_transaction() {
     with_client(async |client| {
-        open(&client).await.transact(Transaction::new().then(Op::put("k", "v"))).await.unwrap();
+        open_producer(&client).await.transact(Transaction::new().then(Op::put("k", "v"))).await.unwrap();
         assert_fails!(client.append_once("p", records(["a", "b"])).await, AppendOnceError::Changed { .. });
     });
 }
@@ -149,7 +153,7 @@ fn invalid_slots_and_fences_are_rejected() {
         let fenced = |prefix: &'static str| client.lock("l").fence(FenceScope::Prefix(prefix.into()));
         assert_fails!(fenced("a/").slots(2).acquire().await, LockError::FencedSemaphore);
         assert_fails!(fenced("").acquire().await, LockError::EmptyFencePrefix);
-        assert!(client.fences().await.unwrap().is_empty());
+        assert!(client.fences().list().await.unwrap().is_empty());
     });
 }
 
@@ -202,22 +206,25 @@ fn range_with_an_empty_start_excludes_the_reserved_keys() {
 fn acl_changes_that_would_not_take_effect_are_rejected() {
     with_client(async |client| {
         let quota = |max| AclRule::Limit(QuotaKind::Leases, max);
-        client.allow("shop", &[quota(5), quota(5)]).await.unwrap();
-        assert_fails!(client.allow("shop", &[quota(0)]).await, AclError::InvalidRule(_));
-        assert_fails!(client.allow("shop", &[quota(1), quota(2)]).await, AclError::ConflictingQuotas(..));
+        client.acls().grant("shop", &[quota(5), quota(5)]).await.unwrap();
+        assert_fails!(client.acls().grant("shop", &[quota(0)]).await, AclError::InvalidRule(_));
         assert_fails!(
-            client.allow("shop", &[AclRule::Write("a/*".into())]).await,
+            client.acls().grant("shop", &[quota(1), quota(2)]).await,
+            AclError::ConflictingQuotas(..)
+        );
+        assert_fails!(
+            client.acls().grant("shop", &[AclRule::Write("a/*".into())]).await,
             AclError::WildcardInKeyPrefix(_)
         );
-        assert_fails!(client.allow("shop ", &[AclRule::ReadLog]).await, AclError::InvalidClient);
-        assert_fails!(client.allow("admin", &[quota(1)]).await, AclError::Administrator);
-        assert_fails!(client.disallow("admin", &[AclRule::Admin]).await, AclError::Administrator);
+        assert_fails!(client.acls().grant("shop ", &[AclRule::ReadLog]).await, AclError::InvalidClient);
+        assert_fails!(client.acls().grant("admin", &[quota(1)]).await, AclError::Administrator);
+        assert_fails!(client.acls().revoke("admin", &[AclRule::Admin]).await, AclError::Administrator);
         assert_fails!(
-            client.disallow("shop", &[quota(5), AclRule::ReadLog]).await,
+            client.acls().revoke("shop", &[quota(5), AclRule::ReadLog]).await,
             AclError::NoSuchRule { rule: AclRule::ReadLog, .. }
         );
-        client.disallow("shop", &[]).await.unwrap();
-        assert_eq!(client.rules().await.unwrap(), [("shop".to_owned(), vec![quota(5)])].into());
+        client.acls().revoke("shop", &[]).await.unwrap();
+        assert_eq!(client.acls().list().await.unwrap(), [("shop".to_owned(), vec![quota(5)])].into());
     });
 }
 

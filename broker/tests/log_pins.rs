@@ -10,15 +10,15 @@ use sequor_state::entry_effects::FEATURE_LEVEL;
 use crate::{
     manual_cluster::*,
     retention::{fill_segments, load_newest_checkpoint, trim, wait_for_space, write_checkpoint},
-    topic_storage::{append_to, create},
+    topic_storage::{append_to, create_topic_request},
 };
 
-fn segments(cluster: &mut ManualCluster, id: u64) -> usize {
+fn segment_count(cluster: &mut ManualCluster, id: u64) -> usize {
     cluster.core(id).log().segment_first_indexes().count()
 }
 
 fn trim_all(cluster: &mut ManualCluster) {
-    let end = cluster.core(1).end();
+    let end = cluster.core(1).end_offset();
     trim(cluster, end.0);
 }
 
@@ -55,16 +55,16 @@ fn read_history(
 #[test]
 fn key_history_stays_readable_while_many_trims_delete_its_segments() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("p");
+    let producer = cluster.open_producer("p");
     let put = |key: &str, text: &str| Op::put(format!("app/{key}"), text.repeat(20_000));
-    cluster.commit([put("constant", "c"), put("replaced", "r"), put("deleted", "d")]);
+    cluster.commit_ops([put("constant", "c"), put("replaced", "r"), put("deleted", "d")]);
     let oldest = cluster.core(1).state().kv().revision();
     cluster.call(RetainRequest { oldest: Some(oldest), history_ms: None }.into());
     let mut next = 0;
     for round in ["1", "2", "3"] {
-        cluster.commit([put("replaced", round), put("range/a", round), put("range/b", round)]);
-        cluster.commit([Op::delete(KeyRange::one("app/deleted")), Op::put("app/inline", round)]);
-        cluster.commit([Op::delete(KeyRange::prefix("app/range/")), put("deleted", round)]);
+        cluster.commit_ops([put("replaced", round), put("range/a", round), put("range/b", round)]);
+        cluster.commit_ops([Op::delete(KeyRange::one("app/deleted")), Op::put("app/inline", round)]);
+        cluster.commit_ops([Op::delete(KeyRange::prefix("app/range/")), put("deleted", round)]);
         let newest = cluster.core(1).state().kv().revision();
         let expected = read_history(&mut cluster, oldest, newest);
         let written = cluster.core(1).applied_index();
@@ -79,7 +79,7 @@ fn key_history_stays_readable_while_many_trims_delete_its_segments() {
             let disk = cluster.disks[id as usize - 1].clone();
             *cluster.core(id) = restart_from(load_newest_checkpoint(&cluster, id), &disk, id, FEATURE_LEVEL);
         }
-        cluster.elect_first();
+        cluster.elect_first_broker();
         assert!(read_history(&mut cluster, oldest, newest) == expected, "round {round}, after a restart");
     }
 }
@@ -87,29 +87,29 @@ fn key_history_stays_readable_while_many_trims_delete_its_segments() {
 #[test]
 fn append_after_a_trim_to_the_end_does_not_need_the_segment_of_its_index_mark() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("p");
+    let producer = cluster.open_producer("p");
     let mut next = 0;
     // The last mark of the sparse index is in the first segment, and the last records are in the second.
-    while segments(&mut cluster, 1) < 2 {
-        cluster.call(append(producer, next, &"x".repeat(if next < 4 { 1_040_000 } else { 1 })));
+    while segment_count(&mut cluster, 1) < 2 {
+        cluster.call(append_request(producer, next, &"x".repeat(if next < 4 { 1_040_000 } else { 1 })));
         next += 1;
     }
     trim_all(&mut cluster);
     write_checkpoint(&mut cluster, 1);
     for next in next..next + 3 {
-        cluster.call(append(producer, next, "more"));
+        cluster.call(append_request(producer, next, "more"));
         write_checkpoint(&mut cluster, 1);
     }
-    assert_eq!(segments(&mut cluster, 1), 1);
-    assert!(Snapshot::newest(&cluster.disks[0]).unwrap().is_some());
+    assert_eq!(segment_count(&mut cluster, 1), 1);
+    assert!(Snapshot::load_newest(&cluster.disks[0]).unwrap().is_some());
     assert!(cluster.core(1).retention_status().has_usable_checkpoint);
 }
 
 #[test]
 fn new_leader_finishes_an_interrupted_relocation() {
     let mut cluster = ManualCluster::with_leader();
-    cluster.call(create("audit", TopicRetention::FOREVER));
-    let producer = cluster.open("p");
+    cluster.call(create_topic_request("audit", TopicRetention::FOREVER));
+    let producer = cluster.open_producer("p");
     (0..30).for_each(|next| _ = cluster.call(append_to("audit", producer, next, 100_000)));
     fill_segments(&mut cluster, producer, 30);
     trim_all(&mut cluster);
@@ -122,17 +122,17 @@ fn new_leader_finishes_an_interrupted_relocation() {
     cluster.core(1).transfer_leadership(now);
     wait_for_space(&mut cluster);
     assert!(!cluster.core(1).is_leader());
-    assert_eq!([1, 2, 3].map(|id| segments(&mut cluster, id)), [2; 3]);
+    assert_eq!([1, 2, 3].map(|id| segment_count(&mut cluster, id)), [2; 3]);
     let leader = cluster.cores.iter_mut().find(|core| core.is_leader()).unwrap();
-    let mut reader = Subscription::filtered(Offset(0), RecordFilter::topic("audit"));
-    let deliveries = std::iter::from_fn(|| leader.deliver(&mut reader, 1 << 20).unwrap());
+    let mut reader = Subscription::with_filter(Offset(0), RecordFilter::topic("audit"));
+    let deliveries = std::iter::from_fn(|| leader.read_subscription(&mut reader, 1 << 20).unwrap());
     assert_eq!(deliveries.map(|delivery| delivery.batches().count()).sum::<usize>(), 30);
 }
 
 #[test]
 fn hold_keeps_trimmed_segments_up_to_its_size_limit_and_until_its_lease_expires() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("p");
+    let producer = cluster.open_producer("p");
     let now = cluster.now;
     cluster.core(2).hold_log(now, TransferId::Backup(7), 1);
     let mut next = 0;
@@ -140,7 +140,7 @@ fn hold_keeps_trimmed_segments_up_to_its_size_limit_and_until_its_lease_expires(
         next = fill_segments(&mut cluster, producer, next);
         trim_all(&mut cluster);
         wait_for_space(&mut cluster);
-        assert_eq!([1, 2].map(|id| segments(&mut cluster, id)), [1, 5]);
+        assert_eq!([1, 2].map(|id| segment_count(&mut cluster, id)), [1, 5]);
         assert_eq!(cluster.core(2).log().first_index() == 1, is_within_limit);
     }
     let pin = cluster.core(2).retention_status().pins.pop().unwrap();
@@ -154,7 +154,7 @@ fn hold_keeps_trimmed_segments_up_to_its_size_limit_and_until_its_lease_expires(
 #[test]
 fn repeated_snapshot_requests_do_not_raise_the_size_limit_of_the_hold() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("p");
+    let producer = cluster.open_producer("p");
     let mut next = 0;
     for attempt in 1..=3 {
         let now = cluster.now;
@@ -162,6 +162,6 @@ fn repeated_snapshot_requests_do_not_raise_the_size_limit_of_the_hold() {
         next = fill_segments(&mut cluster, producer, next);
         trim_all(&mut cluster);
         wait_for_space(&mut cluster);
-        assert_eq!(segments(&mut cluster, 2), 5, "attempt {attempt}");
+        assert_eq!(segment_count(&mut cluster, 2), 5, "attempt {attempt}");
     }
 }

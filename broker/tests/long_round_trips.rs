@@ -8,7 +8,7 @@ use sequor_client::{
 };
 use sequor_sim::{NetworkProfile, SimulatedCluster, SimulationBuilder};
 
-use crate::record_helpers::{append, open};
+use crate::record_helpers::{append, open_producer};
 
 const SEEDS: u64 = 8;
 
@@ -34,8 +34,8 @@ async fn failover_time(cluster: &SimulatedCluster) -> Duration {
 }
 
 /// Appends records one at a time, and checks that this causes no election and no retry.
-async fn assert_calm(cluster: &SimulatedCluster, client: &Client) {
-    let producer = open(client).await;
+async fn assert_no_elections_or_retries(cluster: &SimulatedCluster, client: &Client) {
+    let producer = open_producer(client).await;
     let before = (leader_status(cluster).await, client.stats());
     for _ in 0..10 {
         append(&producer, "a").await;
@@ -53,7 +53,7 @@ fn distant_brokers_keep_their_leader_and_replace_it_within_ten_seconds() {
         simulation(seed, 400).run(async |cluster| {
             cluster.leader().await.unwrap();
             let client = cluster.client().await.unwrap();
-            assert_calm(&cluster, &client).await;
+            assert_no_elections_or_retries(&cluster, &client).await;
             let time = failover_time(&cluster).await;
             assert!(time < Duration::from_secs(10), "{time:?}");
             assert_eq!(client.end().await.unwrap().end, Offset(10));
@@ -83,7 +83,7 @@ fn cluster_adapts_when_the_round_trip_changes() {
         while cluster.elapsed() < adapted_at {
             client.end().await.unwrap();
         }
-        assert_calm(&cluster, &client).await;
+        assert_no_elections_or_retries(&cluster, &client).await;
         assert_eq!(leader_status(&cluster).await.term, term, "the change has caused an election");
 
         cluster.set_network_profile(&profile(1));

@@ -16,7 +16,7 @@ use sequor_client::{
 use tokio::time::timeout;
 
 use crate::{
-    corruption_repair::{assert_records, data_dir, files, record, start, write},
+    corruption_repair::{append_records, assert_records, data_dir, files_with_prefix, record, start},
     harness::run_with_timeout,
 };
 
@@ -24,7 +24,7 @@ use crate::{
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
 
 /// Appends records while one broker is down.
-pub(crate) async fn write_with_two(cluster: &Cluster, from: u64, to: u64) {
+pub(crate) async fn append_with_one_broker_down(cluster: &Cluster, from: u64, to: u64) {
     let client = Client::connect(&cluster.client_config()).await.unwrap();
     let producer = client.producer("p").open().await.unwrap();
     for number in from..to {
@@ -37,10 +37,10 @@ pub(crate) async fn write_with_two(cluster: &Cluster, from: u64, to: u64) {
 async fn lose_segments_and_recover(cluster: &Cluster, from: u64, to: u64, lose: impl Fn(Vec<PathBuf>)) {
     let [one, two, three] = cluster.brokers()[..] else { panic!("three brokers") };
     cluster.kill(three).await.unwrap();
-    write_with_two(cluster, from, to).await;
+    append_with_one_broker_down(cluster, from, to).await;
     cluster.kill(one).await.unwrap();
     cluster.kill(two).await.unwrap();
-    lose(files(cluster, two, "segment-"));
+    lose(files_with_prefix(cluster, two, "segment-"));
     let mut others = pin!(async {
         let (two, three) = tokio::join!(cluster.restart(two), cluster.restart(three));
         two.and(three).unwrap();
@@ -53,7 +53,7 @@ async fn lose_segments_and_recover(cluster: &Cluster, from: u64, to: u64, lose: 
 }
 
 /// Returns the segments that contain data.
-fn in_use(mut segments: Vec<PathBuf>) -> Vec<PathBuf> {
+fn non_empty_segments(mut segments: Vec<PathBuf>) -> Vec<PathBuf> {
     segments.retain(|file| fs::read(file).unwrap()[4096..].iter().any(|byte| *byte > 0));
     segments
 }
@@ -61,7 +61,7 @@ fn in_use(mut segments: Vec<PathBuf>) -> Vec<PathBuf> {
 async fn assert_counts_for_quorum(cluster: &Cluster, broker: BrokerId, end: u64) {
     let other = cluster.brokers().into_iter().find(|id| *id != broker).unwrap();
     cluster.kill(other).await.unwrap();
-    write_with_two(cluster, end, end + 1).await;
+    append_with_one_broker_down(cluster, end, end + 1).await;
     cluster.restart(other).await.unwrap();
     cluster.ready().await.unwrap();
     assert_records(cluster, 0, end + 1).await;
@@ -71,13 +71,16 @@ async fn assert_counts_for_quorum(cluster: &Cluster, broker: BrokerId, end: u64)
 fn broker_that_lost_its_newest_segments_cannot_cause_data_loss() {
     run_with_timeout(async {
         let cluster = start().await;
-        write(&cluster, 0, 20).await;
+        append_records(&cluster, 0, 20).await;
         let two = cluster.brokers()[1];
         let vote = data_dir(&cluster, two).join("vote");
         let remove = |files: &[PathBuf]| files.iter().for_each(|file| fs::remove_file(file).unwrap());
         // Delete only the segments with data, and keep the preallocated ones.
-        lose_segments_and_recover(&cluster, 20, 24, |segments| remove(&in_use(segments))).await;
-        lose_segments_and_recover(&cluster, 24, 28, |segments| remove(&in_use(segments).split_off(1))).await;
+        lose_segments_and_recover(&cluster, 20, 24, |segments| remove(&non_empty_segments(segments))).await;
+        lose_segments_and_recover(&cluster, 24, 28, |segments| {
+            remove(&non_empty_segments(segments).split_off(1));
+        })
+        .await;
         lose_segments_and_recover(&cluster, 28, 40, |segments| remove(&segments[1..])).await;
         lose_segments_and_recover(&cluster, 40, 45, |segments| remove(&segments)).await;
         lose_segments_and_recover(&cluster, 45, 50, |segments| {
@@ -99,11 +102,11 @@ fn broker_that_lost_its_newest_segments_cannot_cause_data_loss() {
 fn truncated_newest_segment_is_restored_from_peers() {
     run_with_timeout(async {
         let cluster = start().await;
-        write(&cluster, 0, 20).await;
+        append_records(&cluster, 0, 20).await;
         let cut = |segments: Vec<PathBuf>, bytes: u64| {
             File::options()
                 .write(true)
-                .open(in_use(segments).last().unwrap())
+                .open(non_empty_segments(segments).last().unwrap())
                 .unwrap()
                 .set_len(bytes)
                 .unwrap();

@@ -50,7 +50,7 @@ fn one_client_holds_10_000_locks_and_runs_1_000_once_calls_concurrently() {
         try_join_all(calls).await.unwrap();
 
         assert_eq!(lost.iter().filter(|lost| lost.is_finished()).count(), 0);
-        assert_eq!(client.held_locks("user/").await.unwrap().len(), locks.len());
+        assert_eq!(client.locks().held("user/").await.unwrap().len(), locks.len());
     });
 }
 
@@ -58,7 +58,7 @@ fn one_client_holds_10_000_locks_and_runs_1_000_once_calls_concurrently() {
 fn many_sessions_are_renewed_together_also_after_a_leader_change() {
     simulate(1, 3, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let producers = (0..200).map(|_| client.session(Duration::from_secs(6)).open());
+        let producers = (0..200).map(|_| client.anonymous_producer(Duration::from_secs(6)).open());
         let producers = try_join_all(producers).await.unwrap();
         let before = client.stats().requests;
         cluster.kill_leader().await.unwrap();
@@ -108,7 +108,7 @@ fn a_deposed_holder_of_many_locks_is_rejected_in_that_scope_only() {
     simulate(1, 1, async |cluster| {
         let (client, other) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
         let (locks, kv) = (fenced_locks(&client, 100).await, client.kv());
-        other.revoke(locks[7].lease().id()).await.unwrap();
+        other.leases().revoke(locks[7].lease().id()).await.unwrap();
         let scope = FenceScope::Prefix("7/".into());
         let next = other.lock("7").fence(scope.clone()).acquire().await.unwrap();
 
@@ -132,12 +132,12 @@ fn only_the_holder_retires_a_fenced_producer_by_its_id() {
         let producer = client.producer("p7").open().await.unwrap();
         producer.append(Record::new("x")).await.unwrap();
         let (id, epoch) = (producer.initial_state().id, producer.epoch());
-        let rejected = other.retire(id, epoch).await.unwrap_err();
+        let rejected = other.producers().retire(id, epoch).await.unwrap_err();
         assert!(
             matches!(rejected, CallError::Rejected(Rejection::FencingTokenRequired { .. })),
             "{rejected:?}"
         );
-        client.retire(id, epoch).await.unwrap();
+        client.producers().retire(id, epoch).await.unwrap();
     });
 }
 

@@ -13,12 +13,12 @@ const SECOND: Duration = Duration::from_secs(1);
 fn lock_watcher_sees_acquire_wait_timeout_and_release() {
     simulate(1, 1, async |cluster| {
         let (first, second) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
-        let mut watcher = first.watch_locks().await.unwrap();
+        let mut watcher = first.locks().watch_all().await.unwrap();
         let held = first.lock("deploy").value("first").acquire().await.unwrap();
         let waiting = second.lock("deploy").value("second").wait(2 * SECOND).acquire();
         let (rejected, locks) = tokio::join!(waiting, async {
             sleep(SECOND).await;
-            first.locks().await.unwrap()
+            first.locks().list().await.unwrap()
         });
         rejected.unwrap_err();
         let tokens: Vec<_> = locks["deploy"].iter().map(|entry| entry.token).collect();
@@ -33,7 +33,7 @@ fn lock_watcher_sees_acquire_wait_timeout_and_release() {
             let change = watcher.next().await.unwrap();
             assert_eq!((&*change.lock, change.entry.value, change.kind), ("deploy", who.into(), kind));
         }
-        assert!(first.locks().await.unwrap().is_empty());
+        assert!(first.locks().list().await.unwrap().is_empty());
     });
 }
 
@@ -42,7 +42,7 @@ async fn two_status_reports_give_rates_but_not_across_a_restart() {
     let cluster = Cluster::start(1).await.unwrap();
     let (id, config) = (cluster.ready().await.unwrap(), cluster.client_config());
     let (client, other) = (Client::connect(&config).await.unwrap(), Client::connect(&config).await.unwrap());
-    let report = async || client.status(id, 60 * SECOND).await.unwrap();
+    let report = async || client.cluster().status(id, 60 * SECOND).await.unwrap();
     let _held = client.lock("a").fence(FenceScope::Prefix("a/".into())).acquire().await.unwrap();
     let (producer, before) = (client.producer("p").open().await.unwrap(), report().await);
     for _ in 0..5 {
@@ -63,9 +63,12 @@ async fn two_status_reports_give_rates_but_not_across_a_restart() {
     let after = timeout(60 * SECOND, timed).await.unwrap();
     let rates = after.rates_since(&before).unwrap();
     let seconds = (after.activity.uptime_ms - before.activity.uptime_ms) as f64 / 1000.0;
-    assert_eq!((rates.records * seconds).round(), 5.0);
-    assert!(rates.writes > rates.records && rates.reads >= rates.records, "{rates:?}");
-    assert!(rates.sync.is_some() && rates.commit.is_some(), "{rates:?}");
+    assert_eq!((rates.records_per_s * seconds).round(), 5.0);
+    assert!(
+        rates.writes_per_s > rates.records_per_s && rates.reads_per_s >= rates.records_per_s,
+        "{rates:?}"
+    );
+    assert!(rates.mean_fsync_latency.is_some() && rates.mean_commit_latency.is_some(), "{rates:?}");
     assert_eq!((before.activity.fenced, after.activity.fenced), (0, 1));
     assert_eq!(after.activity.version, env!("CARGO_PKG_VERSION"));
     cluster.terminate(id).await.unwrap();

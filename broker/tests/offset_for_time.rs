@@ -14,9 +14,9 @@ use crate::{
 const TODAY_MS: u64 = 1_800_000_000_000;
 
 /// Returns a cluster that has written one batch at each of these wall-clock times, and the time of each record.
-fn written_at(wall_times_ms: impl IntoIterator<Item = u64>) -> (ManualCluster, Vec<u64>) {
+fn cluster_with_writes_at(wall_times_ms: impl IntoIterator<Item = u64>) -> (ManualCluster, Vec<u64>) {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     let mut times_ms = Vec::new();
     for (number, wall_ms) in (0..).zip(wall_times_ms) {
         cluster.set_clocks([wall_ms; 3]);
@@ -31,7 +31,7 @@ fn written_at(wall_times_ms: impl IntoIterator<Item = u64>) -> (ManualCluster, V
         if number % 3 == 0 {
             // Write an entry without records, whose timestamp must be ignored.
             cluster.set_clocks([0; 3]);
-            cluster.open(&format!("other {number}"));
+            cluster.open_producer(&format!("other {number}"));
         }
     }
     (cluster, times_ms)
@@ -64,9 +64,9 @@ fn assert_lookups(cluster: &mut ManualCluster, times_ms: &[u64], first: usize) {
 #[test]
 fn lookup_returns_the_first_record_at_or_after_the_timestamp() {
     // Several batches in a row have the same time.
-    let (mut cluster, times_ms) = written_at((0..80).map(|number| TODAY_MS + number / 3 * 10));
+    let (mut cluster, times_ms) = cluster_with_writes_at((0..80).map(|number| TODAY_MS + number / 3 * 10));
     assert_lookups(&mut cluster, &times_ms, 0);
-    let (mut cluster, _) = written_at([]);
+    let (mut cluster, _) = cluster_with_writes_at([]);
     assert_eq!(offset_at(&mut cluster, 0), 0, "the log has no record");
 }
 
@@ -79,13 +79,13 @@ fn lookup_after_clock_jumps_returns_an_offset_where_the_timestamp_is_crossed() {
         5 => number * 10,
         _ => TODAY_MS + number * 10,
     });
-    let (mut cluster, times_ms) = written_at(set);
+    let (mut cluster, times_ms) = cluster_with_writes_at(set);
     assert_lookups(&mut cluster, &times_ms, 0);
 }
 
 #[test]
 fn lookup_before_the_first_untrimmed_record_returns_that_record() {
-    let (mut cluster, times_ms) = written_at((0..300).map(|number| TODAY_MS + number * 10));
+    let (mut cluster, times_ms) = cluster_with_writes_at((0..300).map(|number| TODAY_MS + number * 10));
     // Trim in the middle of a batch.
     assert_eq!(trim(&mut cluster, 446), Response::Trim(TrimResponse { first: Offset(446) }));
     assert_lookups(&mut cluster, &times_ms, 446);
@@ -99,8 +99,8 @@ fn lookup_before_the_first_untrimmed_record_returns_that_record() {
 
 #[test]
 fn lookup_does_not_block_on_the_disk() {
-    let (mut cluster, times_ms) = written_at((0..400).map(|number| TODAY_MS + number * 10));
-    cluster.disks.iter().for_each(|disk| disk.set_cold(true));
+    let (mut cluster, times_ms) = cluster_with_writes_at((0..400).map(|number| TODAY_MS + number * 10));
+    cluster.disks.iter().for_each(|disk| disk.set_page_cache_cold(true));
     let request_id =
         cluster.send(Request::GetEnd(GetEndRequest { at: OffsetSpec::Time(times_ms[100]), topic: None }));
     cluster.run_until_idle();

@@ -33,21 +33,25 @@ async fn write_orders(client: &Client, numbers: std::ops::Range<u64>) {
     }
 }
 
-async fn share(client: &Client, member: &str, partitions: u32) -> Result<PartitionedConsumer, ConsumerError> {
+async fn join_partitioned_group(
+    client: &Client,
+    member: &str,
+    partitions: u32,
+) -> Result<PartitionedConsumer, ConsumerError> {
     let builder = client.consumer("bill").producer("orders").ttl(2 * SECOND).value(member.to_owned());
     builder.join_partitioned(non_zero(partitions)).await
 }
 
 /// Revokes all leases of a member, as if they had expired. The member does not notice yet.
 async fn revoke_leases(client: &Client, member: &str) {
-    let locks = client.held_locks("@group/bill").await.unwrap();
+    let locks = client.locks().held("@group/bill").await.unwrap();
     for (_, holder) in locks.iter().filter(|(_, holder)| holder.value == member) {
-        client.revoke(holder.lease).await.unwrap();
+        client.leases().revoke(holder.lease).await.unwrap();
     }
 }
 
 /// Writes an invoice with the name of the member for each order.
-async fn bill(mut orders: Consumer, member: &str) -> Result<(), ConsumerError> {
+async fn bill_orders(mut orders: Consumer, member: &str) -> Result<(), ConsumerError> {
     loop {
         let order = orders.recv().await?;
         let value = order.text().unwrap();
@@ -62,11 +66,11 @@ async fn bill(mut orders: Consumer, member: &str) -> Result<(), ConsumerError> {
 
 /// Runs a member until its task is aborted or it loses its membership.
 async fn run_member(client: Client, member: &'static str) -> ConsumerError {
-    let mut partitions = share(&client, member, 4).await.unwrap();
+    let mut partitions = join_partitioned_group(&client, member, 4).await.unwrap();
     let mut bills = JoinSet::new();
     loop {
         match partitions.next().await {
-            Ok(orders) => _ = bills.spawn(bill(orders, member)),
+            Ok(orders) => _ = bills.spawn(bill_orders(orders, member)),
             Err(error) => return error,
         }
     }
@@ -74,7 +78,7 @@ async fn run_member(client: Client, member: &'static str) -> ConsumerError {
 
 /// Reads all invoices. Returns the orders of each customer in processing order, and the number of orders that each
 /// member processed.
-async fn invoices(client: &Client) -> (BTreeMap<String, Vec<u64>>, BTreeMap<String, usize>) {
+async fn read_invoices(client: &Client) -> (BTreeMap<String, Vec<u64>>, BTreeMap<String, usize>) {
     let end = client.end().await.unwrap().end;
     let filter = RecordFilter { producer: Some("consumer/bill/*".into()), ..RecordFilter::default() };
     let mut tail = client.tail_filtered(Offset(0), filter).await.unwrap();
@@ -94,8 +98,8 @@ async fn wait_until_processed(client: &Client) {
     loop {
         let log = client.end().await.unwrap();
         let mut open = 0;
-        for partition in client.partitions("bill").await.unwrap() {
-            open += usize::from(client.first_unprocessed(&partition, &log).await.unwrap().is_some());
+        for partition in client.groups().partitions("bill").await.unwrap() {
+            open += usize::from(client.groups().first_unprocessed(&partition, &log).await.unwrap().is_some());
         }
         if open == 0 {
             return;
@@ -131,7 +135,7 @@ fn each_order_is_processed_once_despite_rebalances_and_leader_crashes() {
             };
             let ((), (second, third)) = tokio::join!(write_orders(&client, 0..ORDERS), members);
             wait_until_processed(&client).await;
-            let (orders, members) = invoices(&client).await;
+            let (orders, members) = read_invoices(&client).await;
             for customer in 0..CUSTOMERS {
                 let expected: Vec<_> = (customer..ORDERS).step_by(CUSTOMERS as usize).collect();
                 assert_eq!(orders[&format!("customer {customer}")], expected, "seed {seed}: {members:?}");
@@ -158,14 +162,14 @@ fn group_can_be_repartitioned_only_when_all_partitions_are_at_the_same_offset() 
         }
         alone.leave().await.unwrap();
 
-        let mut four = share(&client, "member", 4).await.unwrap();
+        let mut four = join_partitioned_group(&client, "member", 4).await.unwrap();
         let mut one = four.next().await.unwrap();
         let order = one.recv().await.unwrap();
         assert!(order.offset >= Offset(10), "the partition resumes at the offset of the unpartitioned group");
         one.commit(&order).await.unwrap();
         drop((four, one));
         for rejected in [
-            share(&client, "member", 8).await.map(drop),
+            join_partitioned_group(&client, "member", 8).await.map(drop),
             client.consumer("bill").producer("orders").join().await.map(drop),
         ] {
             assert!(
@@ -177,17 +181,17 @@ fn group_can_be_repartitioned_only_when_all_partitions_are_at_the_same_offset() 
         let worker = tokio::spawn(run_member(client.clone(), "worker"));
         wait_until_processed(&client).await;
         worker.abort();
-        let mut two = share(&client, "member", 2).await.unwrap();
-        let partitions: Vec<_> = client.partitions("bill").await.unwrap();
+        let mut two = join_partitioned_group(&client, "member", 2).await.unwrap();
+        let partitions: Vec<_> = client.groups().partitions("bill").await.unwrap();
         let names: Vec<_> = partitions.iter().map(|partition| &*partition.name).collect();
         assert_eq!(names, ["bill/0", "bill/1"]);
         let (one, other) = (two.next().await.unwrap(), two.next().await.unwrap());
         write_orders(&client, 100..150).await;
         let mut bills = JoinSet::new();
-        bills.spawn(bill(one, "one"));
-        bills.spawn(bill(other, "other"));
+        bills.spawn(bill_orders(one, "one"));
+        bills.spawn(bill_orders(other, "other"));
         wait_until_processed(&client).await;
-        let (orders, members) = invoices(&client).await;
+        let (orders, members) = read_invoices(&client).await;
         assert_eq!(orders.values().map(Vec::len).sum::<usize>(), 139, "{members:?}");
         assert!(orders.values().all(|orders| orders.is_sorted()), "{orders:?}");
     });

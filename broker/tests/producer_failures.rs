@@ -9,12 +9,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     outages::for_each_outage,
-    record_helpers::{append, enqueue, numbered_values, open, read},
+    record_helpers::{append, enqueue, numbered_values, open_producer, read_values},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn oversized() -> Record {
+fn oversized_record() -> Record {
     Record::new(vec![0; 2 << 20])
 }
 
@@ -41,7 +41,7 @@ fn producer_continues_after_an_outage_longer_than_its_timeout() {
         }
 
         assert_eq!(outcomes.last().unwrap().1, WriteOutcome::Done, "{outage:?}, {duration:?}");
-        let log = read(&client).await;
+        let log = read_values(&client).await;
         outcomes.retain(|(value, outcome)| {
             *outcome == WriteOutcome::Done || outcome.is_unknown() && log.contains(value)
         });
@@ -53,7 +53,7 @@ fn producer_continues_after_an_outage_longer_than_its_timeout() {
 fn close_writes_the_queued_records_of_open_and_dropped_producers() {
     simulate(1, 3, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (kept, dropped) = (open(&client).await, client.producer("q").open().await.unwrap());
+        let (kept, dropped) = (open_producer(&client).await, client.producer("q").open().await.unwrap());
         for value in numbered_values(2_000) {
             drop((enqueue(&kept, value.clone()).await, enqueue(&dropped, value).await));
         }
@@ -61,7 +61,7 @@ fn close_writes_the_queued_records_of_open_and_dropped_producers() {
         cluster.kill_leader().await.unwrap();
         client.close().await.unwrap();
         assert!(matches!(kept.send(Record::new("late")).await, Err(AppendError::AlreadyClosed)));
-        assert_eq!(read(&cluster.client().await.unwrap()).await.len(), 4_000);
+        assert_eq!(read_values(&cluster.client().await.unwrap()).await.len(), 4_000);
     });
 }
 
@@ -69,16 +69,16 @@ fn close_writes_the_queued_records_of_open_and_dropped_producers() {
 fn close_reports_the_failures_that_the_program_has_not_received() {
     simulate(1, 1, async |cluster| {
         let handled = cluster.client().await.unwrap();
-        open(&handled).await.append(oversized()).await.unwrap_err();
+        open_producer(&handled).await.append(oversized_record()).await.unwrap_err();
         handled.close().await.unwrap();
 
         let ignored = cluster.client().await.unwrap();
-        drop(open(&ignored).await.send(oversized()).await.unwrap());
+        drop(open_producer(&ignored).await.send(oversized_record()).await.unwrap());
         sleep(SECOND).await;
         assert!(matches!(ignored.close().await, Err(AppendError::Record(_))));
 
         let in_outage = cluster.client().await.unwrap();
-        let producer = open(&in_outage).await;
+        let producer = open_producer(&in_outage).await;
         cluster.pause(cluster.brokers()[0]).unwrap();
         let _never_awaited = enqueue(&producer, "a").await;
         assert!(matches!(in_outage.close().await, Err(AppendError::Unknown { .. })));
@@ -89,7 +89,7 @@ fn close_reports_the_failures_that_the_program_has_not_received() {
 fn dropping_a_producer_does_not_overtake_its_queued_records() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (busy, dropped) = (open(&client).await, client.producer("q").open().await.unwrap());
+        let (busy, dropped) = (open_producer(&client).await, client.producer("q").open().await.unwrap());
         (0..1_000).for_each(|_| drop(busy.try_send(Record::new("a")).unwrap()));
         let ack = dropped.try_send(Record::new("b")).unwrap();
         drop(dropped);
@@ -100,7 +100,7 @@ fn dropping_a_producer_does_not_overtake_its_queued_records() {
 #[test]
 fn flush_does_not_wait_for_later_records() {
     simulate(1, 1, async |cluster| {
-        let producer = open(&cluster.client().await.unwrap()).await;
+        let producer = open_producer(&cluster.client().await.unwrap()).await;
         let earlier = enqueue(&producer, "earlier").await;
         let (flushed, ()) = tokio::join!(biased; timeout(SECOND, producer.flush()), async {
             drop(enqueue(&producer, "later").await);
@@ -115,8 +115,8 @@ fn flush_does_not_wait_for_later_records() {
 fn invalid_record_fails_the_flush_and_the_producer_continues() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
-        drop(producer.send(oversized()).await.unwrap());
+        let producer = open_producer(&client).await;
+        drop(producer.send(oversized_record()).await.unwrap());
         assert!(matches!(producer.flush().await, Err(AppendError::Record(_))));
         assert_eq!(append(&producer, "a").await, 0);
         producer.flush().await.unwrap();
@@ -129,13 +129,13 @@ fn append_once_stops_at_an_invalid_record_and_reports_it() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
         let mut records: Vec<_> = numbered_values(3_000).into_iter().map(Record::new).collect();
-        let valid = std::mem::replace(&mut records[2], oversized());
+        let valid = std::mem::replace(&mut records[2], oversized_record());
         let failed = client.append_once("p", records.clone()).await;
         assert!(matches!(failed, Err(AppendOnceError::Append(AppendError::Record(_)))), "{failed:?}");
-        assert_eq!(read(&client).await, numbered_values(2));
+        assert_eq!(read_values(&client).await, numbered_values(2));
         records[2] = valid;
         client.append_once("p", records).await.unwrap();
-        assert_eq!(read(&client).await, numbered_values(3_000));
+        assert_eq!(read_values(&client).await, numbered_values(3_000));
         client.close().await.unwrap();
     });
 }
@@ -144,7 +144,7 @@ fn append_once_stops_at_an_invalid_record_and_reports_it() {
 fn batch_that_is_too_large_writes_nothing_and_can_be_split_as_its_error_says() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (producer, records) = (open(&client).await, vec![Record::new(vec![b'a'; 400_000]); 3]);
+        let (producer, records) = (open_producer(&client).await, vec![Record::new(vec![b'a'; 400_000]); 3]);
         let Err(AppendError::BatchTooLarge { fitting }) = producer.append_batch(records.clone()).await else {
             panic!("the records exceed a batch");
         };
@@ -161,7 +161,7 @@ fn batch_that_is_too_large_writes_nothing_and_can_be_split_as_its_error_says() {
 fn send_fails_once_the_producer_is_fenced() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (old, _new) = (open(&client).await, open(&client).await);
+        let (old, _new) = (open_producer(&client).await, open_producer(&client).await);
         drop(enqueue(&old, "a").await);
         for _ in 0..2 {
             old.flush().await.unwrap_err();
@@ -181,7 +181,7 @@ fn hundreds_of_concurrent_appends_and_batches_are_written_in_call_order() {
                 _ => producer.append(Record::new(value)).await,
             });
         assert!(join_all(appends).await.iter().all(Result::is_ok));
-        assert_eq!(read(&client).await, numbered_values(600));
+        assert_eq!(read_values(&client).await, numbered_values(600));
     });
 }
 
@@ -189,7 +189,7 @@ fn hundreds_of_concurrent_appends_and_batches_are_written_in_call_order() {
 fn every_record_that_is_accepted_during_close_is_written() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         let sender = async || {
             let mut accepted = 0;
             while producer.send(Record::new(vec![b'a'; 900_000])).await.is_ok() {
@@ -206,9 +206,9 @@ fn every_record_that_is_accepted_during_close_is_written() {
 #[test]
 fn flush_does_not_take_the_failure_of_a_later_record() {
     simulate(1, 1, async |cluster| {
-        let producer = open(&cluster.client().await.unwrap()).await;
+        let producer = open_producer(&cluster.client().await.unwrap()).await;
         drop(enqueue(&producer, "valid").await);
-        let (earlier, _dropped) = tokio::join!(biased; producer.flush(), producer.send(oversized()));
+        let (earlier, _dropped) = tokio::join!(biased; producer.flush(), producer.send(oversized_record()));
         earlier.unwrap();
         assert!(matches!(producer.flush().await, Err(AppendError::Record(_))));
     });
@@ -217,7 +217,8 @@ fn flush_does_not_take_the_failure_of_a_later_record() {
 #[test]
 fn record_that_is_sent_late_in_an_outage_has_its_own_timeout() {
     simulate(1, 1, async |cluster| {
-        let (producer, broker) = (open(&cluster.client().await.unwrap()).await, cluster.brokers()[0]);
+        let (producer, broker) =
+            (open_producer(&cluster.client().await.unwrap()).await, cluster.brokers()[0]);
         cluster.pause(broker).unwrap();
         drop((
             enqueue(&producer, "in flight").await,
@@ -242,7 +243,7 @@ fn full_batch_can_be_split_although_its_parts_are_larger() {
             let days = if number == 0 { 100 } else { 80 + 40 * (number % 2) };
             Record::new(vec![b'a'; 14]).with_timestamp(days * DAY_MS)
         };
-        open(&client).await.append(record(0)).await.unwrap();
+        open_producer(&client).await.append(record(0)).await.unwrap();
         let resumed = client.producer("p").from_sequence(Sequence(0)).open().await.unwrap();
         assert_eq!(resumed.append_batch((0..49_000).map(record)).await.unwrap().last_offset.0, 48_999);
     });

@@ -13,7 +13,7 @@ use tokio::{
 /// Returns the address at which a broker listens.
 pub(crate) fn address_of(cluster: &Cluster, broker: BrokerId) -> SocketAddr {
     let (_, address) = cluster.dir().brokers().iter().find(|(id, _)| *id == broker).unwrap();
-    address.ip().unwrap()
+    address.as_socket_addr().unwrap()
 }
 
 /// Starts a UDP proxy, and returns its address. `route` is called once for each source port that sends a QUIC packet.

@@ -17,11 +17,11 @@ use crate::{harness, manual_cluster::*};
 const CLIENT: &str = "billing";
 
 /// Returns a cluster in which `CLIENT` has these ACL rules, and the client's id.
-fn with_rules(rules: &[&str]) -> (ManualCluster, ClientId) {
+fn cluster_with_rules(rules: &[&str]) -> (ManualCluster, ClientId) {
     let mut cluster = ManualCluster::with_leader();
-    let put = |rule: &&str| Op::put(rule.parse::<AclRule>().unwrap().key(CLIENT), "");
+    let put = |rule: &&str| Op::put(rule.parse::<AclRule>().unwrap().storage_key(CLIENT), "");
     let once = IdempotencyKey { id: [1; 16], until_ms: 60_000 };
-    let Request::Txn(txn) = crate::access_control::transact(1, rules.iter().map(put).collect()) else {
+    let Request::Txn(txn) = crate::access_control::txn_request(1, rules.iter().map(put).collect()) else {
         unreachable!("`transact` returns a transaction")
     };
     cluster.call(TxnRequest { idempotency_key: Some(once), ..txn }.into());
@@ -38,7 +38,7 @@ fn retry_after_ms(rejection: &Rejection) -> u64 {
 
 #[test]
 fn rate_limit_admits_the_quota_and_reports_when_to_retry() {
-    let (mut cluster, client) = with_rules(&["limit requests:10/s", "limit bytes:1MB/s"]);
+    let (mut cluster, client) = cluster_with_rules(&["limit requests:10/s", "limit bytes:1MB/s"]);
     let start = cluster.now;
     let mut charge =
         |after_ms: u64, bytes| cluster.core(1).charge_request(start + after_ms * 1000, client, bytes);
@@ -71,7 +71,7 @@ fn rate_limit_admits_the_quota_and_reports_when_to_retry() {
 #[test]
 fn quotas_limit_leases_and_connections() {
     let (mut cluster, client) =
-        with_rules(&["read log", "limit leases:2", "limit connections:3", "limit connections:2"]);
+        cluster_with_rules(&["read log", "limit leases:2", "limit connections:3", "limit connections:2"]);
     let open = |cluster: &mut ManualCluster, instance| {
         let instance = Instance([instance; 16]);
         cluster.call_as(
@@ -106,11 +106,12 @@ fn quotas_limit_leases_and_connections() {
 
 #[test]
 fn quota_limits_the_size_of_the_keys_that_a_client_may_write() {
-    let (mut cluster, client) = with_rules(&["write keys:invoices/", "lock deploy", "limit keys:1kB"]);
+    let (mut cluster, client) =
+        cluster_with_rules(&["write keys:invoices/", "lock deploy", "limit keys:1kB"]);
     let mut number = 1;
     let mut write = |cluster: &mut ManualCluster, client, ops| {
         number += 1;
-        cluster.call_as(client, crate::access_control::transact(number, ops))
+        cluster.call_as(client, crate::access_control::txn_request(number, ops))
     };
     let put = |key: &'static str, bytes| Op::put(key, vec![b'x'; bytes]);
     let is_done = |response| matches!(response, Response::Txn(_));
@@ -154,7 +155,7 @@ fn client_library_retries_automatically_when_over_quota() {
     harness::with_cluster(1, |cluster, admin| async move {
         let rules = ["write keys:", "append log", "limit requests:40/s", "limit connections:1"];
         let rules = rules.map(|rule| rule.parse().unwrap());
-        admin.allow(CLIENT, &rules).await.unwrap();
+        admin.acls().grant(CLIENT, &rules).await.unwrap();
         let config = cluster.client_config().impersonating(CLIENT.into());
         let client = Client::connect(&config).await.unwrap();
         let start = Instant::now();

@@ -53,7 +53,7 @@ pub(crate) async fn connect(
     alpn: &[u8],
     client_cert: ClientCert<'_>,
 ) -> Result<Connection, CloseReason> {
-    let socket = quic::socket("127.0.0.1:0").unwrap();
+    let socket = quic::bind_socket("127.0.0.1:0").unwrap();
     let runtime = Arc::new(quinn::TokioRuntime);
     let endpoint = Endpoint::new(quic::endpoint_config(quic::MTU), None, socket, runtime).unwrap();
     let connecting = dial(&endpoint, cluster, broker, client_config(cluster, alpn, client_cert));
@@ -68,8 +68,12 @@ pub(crate) fn dial(
     mut config: ClientConfig,
 ) -> Connecting {
     let (_, address) = cluster.dir().brokers().iter().find(|(found, _)| *found == broker).unwrap();
-    let address = address.ip().unwrap();
-    config.transport_config(quic::config(QuicEndpointRole::Client, quic::QuicSettings::default(), address));
+    let address = address.as_socket_addr().unwrap();
+    config.transport_config(quic::direct_transport_config(
+        QuicEndpointRole::Client,
+        quic::QuicSettings::default(),
+        address,
+    ));
     endpoint.connect_with(config, address, &server_name(broker)).unwrap()
 }
 
@@ -103,7 +107,7 @@ pub(crate) fn tls_config(
 }
 
 /// Connects as a valid client of this cluster, without sending a hello.
-pub(crate) async fn client(cluster: &Cluster, broker: BrokerId) -> Connection {
+pub(crate) async fn connect_as_client(cluster: &Cluster, broker: BrokerId) -> Connection {
     let client_cert = Some((cluster.dir().path(), "client"));
     connect(cluster, broker, ALPN_CLIENT, client_cert).await.expect("a client of this cluster")
 }
@@ -125,15 +129,15 @@ pub(crate) async fn connect_with_hello(
     cluster: &Cluster,
     broker: BrokerId,
 ) -> (Connection, Stream, ServerHello) {
-    let connection = client(cluster, broker).await;
+    let connection = connect_as_client(cluster, broker).await;
     let mut control = Stream::open(&connection, StreamKind::Control as u8).await;
     control.write(&bytes_of(encode_client_hello(&hello(cluster)).unwrap())).await;
-    let response = control.next().await.unwrap().server_hello().unwrap();
+    let response = control.next_frame().await.unwrap().into_server_hello().unwrap();
     (connection, control, response)
 }
 
 /// Waits until the broker closes the connection, and returns the reason.
-pub(crate) async fn closed(connection: &Connection) -> CloseReason {
+pub(crate) async fn wait_for_close(connection: &Connection) -> CloseReason {
     close_reason_of(&with_timeout(connection.closed()).await)
 }
 
@@ -165,7 +169,7 @@ impl Stream {
     }
 
     /// Returns the next frame, or the reason why the stream or its connection ended.
-    pub(crate) async fn next(&mut self) -> Result<RawFrame, CloseReason> {
+    pub(crate) async fn next_frame(&mut self) -> Result<RawFrame, CloseReason> {
         loop {
             if let Some(frame) = self.decoder.next().unwrap() {
                 return Ok(frame);
@@ -181,8 +185,13 @@ impl Stream {
     }
 
     /// Returns the next response.
-    pub(crate) async fn response(&mut self) -> Response {
-        self.next().await.expect("a response arrives").response().expect("the response can be decoded").1
+    pub(crate) async fn next_response(&mut self) -> Response {
+        self.next_frame()
+            .await
+            .expect("a response arrives")
+            .into_response()
+            .expect("the response can be decoded")
+            .1
     }
 }
 
@@ -198,7 +207,7 @@ pub(crate) fn bytes_of(frame: Frame) -> Vec<u8> {
 }
 
 /// Changes the header of a frame, and recomputes its checksum.
-pub(crate) fn with_header(mut frame: Vec<u8>, change: impl FnOnce(&mut [u8])) -> Vec<u8> {
+pub(crate) fn with_changed_header(mut frame: Vec<u8>, change: impl FnOnce(&mut [u8])) -> Vec<u8> {
     change(&mut frame[..18]);
     let body = u32::from_le_bytes(frame[14..18].try_into().unwrap()) as usize;
     let mut hasher = crc32fast::Hasher::new();

@@ -5,7 +5,7 @@ use sequor_client::{
     protocol::{Offset, TrimRequest},
 };
 
-pub(crate) async fn open(client: &Client) -> Producer {
+pub(crate) async fn open_producer(client: &Client) -> Producer {
     client.producer("p").open().await.unwrap()
 }
 
@@ -35,7 +35,7 @@ pub(crate) async fn read_with_times(client: &Client) -> Vec<(String, i64)> {
 }
 
 /// Returns the values of all records in the log.
-pub(crate) async fn read(client: &Client) -> Vec<String> {
+pub(crate) async fn read_values(client: &Client) -> Vec<String> {
     read_with_times(client).await.into_iter().map(|(value, _)| value).collect()
 }
 

@@ -35,7 +35,7 @@ use crate::{
     harness::{run_with_timeout, with_cluster},
     proxies::{address_of, tcp_proxy, udp_proxy},
     raw_client::{ClientCert, tls_config},
-    record_helpers::{append, enqueue, open, read},
+    record_helpers::{append, enqueue, open_producer, read_values},
 };
 
 const ONE: BrokerId = BrokerId(1);
@@ -50,7 +50,7 @@ async fn start() -> (Cluster, BrokerId, Vec<BrokerId>) {
 }
 
 /// Returns the configuration of a client that has the same address for all brokers.
-fn behind(cluster: &Cluster, address: SocketAddr) -> Config {
+fn config_behind_proxy(cluster: &Cluster, address: SocketAddr) -> Config {
     let brokers =
         cluster.brokers().into_iter().map(|id| Member { id, address: address.to_string() }).collect();
     cluster.client_config().with_brokers(brokers).with_request_timeout(Duration::from_secs(120))
@@ -67,8 +67,8 @@ async fn request_tunnel(
     let connector = TlsConnector::from(Arc::new(tls_config(cluster, alpn, certificate)));
     let mut carrier =
         Carrier::from_stream(connector.connect(server_name(ONE).try_into().unwrap(), stream).await?);
-    carrier.writer.message(&RelayRequest { broker }).await?;
-    let response = carrier.reader.message().await?;
+    carrier.writer.write_message(&RelayRequest { broker }).await?;
+    let response = carrier.reader.read_message().await?;
     Ok((carrier, response))
 }
 
@@ -88,7 +88,7 @@ async fn ping(carrier: &mut Carrier) -> io::Result<()> {
     packet[..6].copy_from_slice(&[0xc0, 0x0a, 0x0a, 0x0a, 0x0a, 8]);
     batch.push(&packet);
     carrier.writer.write(batch).await?;
-    assert_eq!(carrier.reader.datagram().await?[1..5], [0; 4]);
+    assert_eq!(carrier.reader.read_datagram().await?[1..5], [0; 4]);
     Ok(())
 }
 
@@ -97,8 +97,9 @@ fn appends_over_tcp_are_neither_lost_nor_doubled_when_the_leader_and_the_relay_a
     run_with_timeout(async {
         let (cluster, leader, followers) = start().await;
         let backends = followers.iter().map(|id| address_of(&cluster, *id)).collect();
-        let client = Client::connect(&behind(&cluster, tcp_proxy(backends).await)).await.unwrap();
-        let producer = open(&client).await;
+        let client =
+            Client::connect(&config_behind_proxy(&cluster, tcp_proxy(backends).await)).await.unwrap();
+        let producer = open_producer(&client).await;
         let values: Vec<_> = (0..3000).map(|number| format!("{number:01000}")).collect();
         for (round, victim) in values.chunks(1500).zip([leader, followers[0]]) {
             let mut acks = Vec::new();
@@ -112,7 +113,7 @@ fn appends_over_tcp_are_neither_lost_nor_doubled_when_the_leader_and_the_relay_a
             }
             cluster.restart(victim).await.unwrap();
         }
-        assert!(read(&client).await == values, "the log differs from the input");
+        assert!(read_values(&client).await == values, "the log differs from the input");
     });
 }
 
@@ -122,11 +123,11 @@ fn client_behind_a_udp_load_balancer_reaches_every_broker() {
         let (cluster, _, followers) = start().await;
         let backends: Vec<_> = followers.iter().map(|id| address_of(&cluster, *id)).collect();
         let mut backends = backends.into_iter().cycle();
-        let config = behind(&cluster, udp_proxy(move || backends.next()).await);
+        let config = config_behind_proxy(&cluster, udp_proxy(move || backends.next()).await);
         let client = Client::connect(&config).await.unwrap();
-        assert_eq!(append(&open(&client).await, "x").await, 0);
+        assert_eq!(append(&open_producer(&client).await, "x").await, 0);
         for id in cluster.brokers() {
-            assert_eq!(client.status(id, config.request_timeout).await.unwrap().status.id, id);
+            assert_eq!(client.cluster().status(id, config.request_timeout).await.unwrap().status.id, id);
         }
     });
 }
@@ -136,7 +137,7 @@ fn address_of_another_broker_leads_to_the_cluster_even_if_the_expected_broker_do
     with_cluster(1, |cluster, _| async move {
         let brokers = vec![Member { id: BrokerId(7), address: address_of(&cluster, ONE).to_string() }];
         let client = Client::connect(&cluster.client_config().with_brokers(brokers)).await.unwrap();
-        assert_eq!(append(&open(&client).await, "x").await, 0);
+        assert_eq!(append(&open_producer(&client).await, "x").await, 0);
     });
 }
 
@@ -149,7 +150,7 @@ fn relayed_connection_is_replaced_once_the_direct_path_works() {
         let firewall = udp_proxy(move || proxy_is_open.load(Ordering::Relaxed).then_some(address)).await;
         config.brokers.iter_mut().find(|broker| broker.id == leader).unwrap().address = firewall.to_string();
         let client = Client::connect(&config).await.unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         assert_eq!(append(&producer, "relayed").await, 0);
         let mut health = client.health();
         assert!(health.borrow().relays.contains_key(&leader));
@@ -163,7 +164,7 @@ fn relayed_connection_is_replaced_once_the_direct_path_works() {
 fn client_that_is_limited_to_tcp_ignores_a_working_direct_path() {
     with_cluster(1, |cluster, _| async move {
         let client = Client::connect(&cluster.client_config().with_tcp_only(true)).await.unwrap();
-        assert_eq!(append(&open(&client).await, "x").await, 0);
+        assert_eq!(append(&open_producer(&client).await, "x").await, 0);
         assert_eq!(client.health().borrow().relays[&ONE].carrier, CarrierKind::Tcp);
     });
 }
@@ -175,7 +176,7 @@ fn certificate_errors_are_named_over_tcp_too() {
         let address = address_of(&clusters[0], ONE);
         connect_tcp(address).await;
         let (own, other) =
-            (behind(&clusters[0], tcp_proxy(vec![address]).await), clusters[1].client_config());
+            (config_behind_proxy(&clusters[0], tcp_proxy(vec![address]).await), clusters[1].client_config());
         let cause = async |ca: &Config, client: &Config| {
             let tls = TlsFiles { ca: ca.tls.ca.clone(), ..client.tls.clone() };
             match Client::connect(&own.clone().with_tls(tls)).await.unwrap_err() {
@@ -202,7 +203,7 @@ fn misconfigured_tcp_proxies_are_named() {
             ("", "PROXY TCP4 192.0.2.1 192.0.2.2 50000 7400\r\n", "turn off the PROXY protocol"),
         ] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let config = behind(&cluster, listener.local_addr().unwrap());
+            let config = config_behind_proxy(&cluster, listener.local_addr().unwrap());
             tokio::spawn(async move {
                 while let Ok((mut front, _)) = listener.accept().await {
                     let mut back = TcpStream::connect(broker).await.unwrap();
@@ -290,7 +291,7 @@ fn broker_serves_udp_while_its_tcp_port_is_taken_and_binds_it_later() {
         cluster.kill(ONE).await.unwrap();
         let taken = TcpListener::bind(address_of(&cluster, ONE)).await.unwrap();
         cluster.restart(ONE).await.unwrap();
-        assert_eq!(append(&open(&client).await, "x").await, 0);
+        assert_eq!(append(&open_producer(&client).await, "x").await, 0);
         drop(taken);
         request_tunnel(&cluster, ALPN_RELAY, Some((cluster.dir().path(), "client")), ONE).await.unwrap();
     });

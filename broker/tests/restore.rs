@@ -16,17 +16,17 @@ use sequor_state::{
 };
 use sequor_wal::{BrokerIdentity, Entry, EntryId, Log, LogSettings, disk::memory::MemoryDisk, open_trimmed};
 
-use crate::manual_cluster::{CLUSTER, ManualCluster, append, genesis, offset_of};
+use crate::manual_cluster::{CLUSTER, ManualCluster, append_request, genesis, offset_of};
 
 /// Opens the log on a broker's disk.
 fn log_of(disk: &MemoryDisk) -> Log {
     let identity = BrokerIdentity::load(disk).unwrap();
     let sizes = LogSettings { segment_bytes: 4 << 20, ..LogSettings::default() };
-    let start = EntryId::start(&CLUSTER.0);
+    let start = EntryId::before_first_entry(&CLUSTER.0);
     open_trimmed(start, Arc::new(disk.clone()), &identity, sizes, |_, _| {}).unwrap().log
 }
 
-fn transact(producer: ProducerId, ops: Vec<Op>) -> Request {
+fn txn_request(producer: ProducerId, ops: Vec<Op>) -> Request {
     Request::Txn(TxnRequest {
         producer,
         epoch: Epoch(1),
@@ -44,7 +44,7 @@ fn members(count: u8) -> Vec<Member> {
     let member = |id: u8| Member {
         id: BrokerId(id.into()),
         address: format!("elsewhere-{id}:7400"),
-        certificate: [100 + id; 32],
+        certificate_fingerprint: [100 + id; 32],
     };
     (1..=count).map(member).collect()
 }
@@ -52,8 +52,8 @@ fn members(count: u8) -> Vec<Member> {
 #[test]
 fn restore_keeps_the_data_and_ends_all_sessions() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("name");
-    assert_eq!(offset_of(&cluster.call(append(producer, 0, "one"))), (Offset(0), false));
+    let producer = cluster.open_producer("name");
+    assert_eq!(offset_of(&cluster.call(append_request(producer, 0, "one"))), (Offset(0), false));
     let opened = cluster.call(Request::OpenSession(OpenSessionRequest {
         instance: Instance([2; 16]),
         ttl_ms: 10_000,
@@ -66,7 +66,7 @@ fn restore_keeps_the_data_and_ends_all_sessions() {
         Op::put("held", "by the session").with_lease(session.id),
         Op::Fence { scope: FenceScope::Prefix("g/".into()), lease: session.id.into() },
     ];
-    let done = cluster.call(transact(session.id, ops));
+    let done = cluster.call(txn_request(session.id, ops));
     assert!(matches!(done, Response::Txn(_)), "{done:?}");
 
     let old = cluster.cores[0].state().clone();
@@ -74,31 +74,31 @@ fn restore_keeps_the_data_and_ends_all_sessions() {
     assert_eq!(replayed.state().hash(), old.hash(), "replaying the log reproduces the state");
 
     let renewed = replayed.into_new_cluster(members(2), 0).unwrap();
-    let read = CoreStartupState::from_checkpoint(&renewed.checkpoint()).unwrap();
+    let read = CoreStartupState::from_checkpoint(&renewed.to_checkpoint()).unwrap();
     let new = read.state();
     assert_eq!(new.hash(), renewed.state().hash());
     assert_eq!(new.members().iter().map(|entry| entry.member.id.0).collect::<Vec<_>>(), [1, 2]);
-    assert_eq!((new.first(), new.end()), (Offset(0), Offset(1)));
-    assert!(matches!(new.resolve(producer, Sequence(0)), Ok(SequenceOutcome::Committed { .. })));
+    assert_eq!((new.first_offset(), new.end_offset()), (Offset(0), Offset(1)));
+    assert!(matches!(new.sequence_outcome(producer, Sequence(0)), Ok(SequenceOutcome::Committed { .. })));
     assert!(new.sessions().is_empty());
     assert_eq!(new.kv().len(), 1, "the key of the session is deleted");
     assert!(new.kv().revision() > old.kv().revision().plus(1 << 40), "no fencing token is issued twice");
-    assert_eq!(new.kv().oldest(), new.kv().revision());
+    assert_eq!(new.kv().oldest_revision(), new.kv().revision());
 }
 
 #[test]
 fn point_in_time_restore_cuts_an_entry_between_requests() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("name");
+    let producer = cluster.open_producer("name");
     // All three appends go into one entry.
     for number in 0..3 {
-        cluster.send(append(producer, number, "record"));
+        cluster.send(append_request(producer, number, "record"));
     }
     cluster.run_until_idle();
     let log = cluster.cores[0].log();
     let entry = log.entry(log.last_index()).unwrap();
     let offsets = |entry: &Entry| -> Vec<u64> {
-        let effects = EntryEffectIter::open(entry.data.clone()).unwrap().map(Result::unwrap);
+        let effects = EntryEffectIter::from_entry_data(entry.data.clone()).unwrap().map(Result::unwrap);
         let offset = |effect| {
             if let EntryEffect::Append(done) = effect { Some(done.assignment.offset.0) } else { None }
         };

@@ -48,14 +48,15 @@ pub(crate) fn trim(cluster: &mut ManualCluster, before: u64) -> Response {
 
 /// Appends records until several segments are full. Returns the next sequence number.
 pub(crate) fn fill_segments(cluster: &mut ManualCluster, producer: ProducerId, from: u64) -> u64 {
-    (from..from + 20).for_each(|first| _ = cluster.call(append(producer, first, &"x".repeat(900_000))));
+    (from..from + 20)
+        .for_each(|first| _ = cluster.call(append_request(producer, first, &"x".repeat(900_000))));
     from + 20
 }
 
 /// Makes a broker write a checkpoint, and delete the segments that are no longer needed.
 pub(crate) fn write_checkpoint(cluster: &mut ManualCluster, id: u64) {
     let disk = cluster.disks[usize::try_from(id - 1).unwrap()].clone();
-    let state = cluster.core(id).freeze().unwrap();
+    let state = cluster.core(id).capture_state().unwrap();
     state.save(&disk, &IoPriority::high()).unwrap();
     Checkpoint::prune(&disk, CHECKPOINTS_KEPT).unwrap();
     cluster.core(id).handle_checkpoint(state.log_requirements());
@@ -75,8 +76,8 @@ pub(crate) fn load_newest_checkpoint(cluster: &ManualCluster, id: u64) -> CoreSt
 #[test]
 fn trim_removes_only_the_records_before_its_offset() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
-    (0..10).for_each(|first| _ = cluster.call(append(producer, first, "x")));
+    let producer = cluster.open_producer("a");
+    (0..10).for_each(|first| _ = cluster.call(append_request(producer, first, "x")));
     assert_eq!(trim(&mut cluster, 7), Response::Trim(TrimResponse { first: Offset(7) }));
     assert_eq!(
         trim(&mut cluster, 3),
@@ -90,13 +91,13 @@ fn trim_removes_only_the_records_before_its_offset() {
     let expected =
         Rejection::OffsetOutOfRange { requested: Offset(6), first: Offset(7), end: Offset(10), topic: None };
     assert_eq!(rejected, Response::Rejected(expected.clone()));
-    let late = cluster.core(1).deliver(&mut Subscription::new(Offset(6)), 1 << 20);
+    let late = cluster.core(1).read_subscription(&mut Subscription::new(Offset(6)), 1 << 20);
     assert_eq!(late.unwrap_err(), expected, "a lagging subscription is rejected too");
-    assert!(cluster.core(1).deliver(&mut Subscription::new(Offset(7)), 1 << 20).unwrap().is_some());
+    assert!(cluster.core(1).read_subscription(&mut Subscription::new(Offset(7)), 1 << 20).unwrap().is_some());
     let end = cluster.call(Request::GetEnd(GetEndRequest::now()));
     assert!(matches!(end, Response::GetEnd(LogBounds { first: Offset(7), end: Offset(10), .. })), "{end:?}");
     assert_eq!(
-        offset_of(&cluster.call(append(producer, 9, "x"))),
+        offset_of(&cluster.call(append_request(producer, 9, "x"))),
         (Offset(9), true),
         "the duplicate is still recognised"
     );
@@ -105,7 +106,7 @@ fn trim_removes_only_the_records_before_its_offset() {
 #[test]
 fn segments_are_deleted_once_the_last_two_checkpoints_do_not_need_them() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     write_checkpoint(&mut cluster, 1);
     write_checkpoint(&mut cluster, 1);
@@ -130,7 +131,7 @@ fn wall_clock_jumps_do_not_trigger_age_based_retention() {
     const HOUR_MS: u64 = 3_600_000;
     let (today_ms, day_ms) = (1_800_000_000_000, 24 * HOUR_MS);
     let mut cluster = ManualCluster::start();
-    let retention = RetentionPolicy { bytes: None, age_ms: Some(HOUR_MS) };
+    let retention = RetentionPolicy { keep_bytes: None, age_ms: Some(HOUR_MS) };
     for id in 1..=3 {
         let disk = cluster.disks[usize::try_from(id - 1).unwrap()].clone();
         *cluster.core(id) = restart_with_retention(
@@ -141,8 +142,8 @@ fn wall_clock_jumps_do_not_trigger_age_based_retention() {
             FEATURE_LEVEL,
         );
     }
-    cluster.elect_first();
-    let producer = cluster.open("a");
+    cluster.elect_first_broker();
+    let producer = cluster.open_producer("a");
     cluster.set_clocks([today_ms; 3]);
     fill_segments(&mut cluster, producer, 0);
     for clocks in [[today_ms + 10 * day_ms, today_ms, today_ms], [today_ms + 10 * day_ms; 3]] {
@@ -158,11 +159,11 @@ fn wall_clock_jumps_do_not_trigger_age_based_retention() {
 #[test]
 fn live_values_are_relocated_when_they_block_segment_deletion() {
     let mut cluster = ManualCluster::with_leader();
-    let writer = cluster.open("writer");
+    let writer = cluster.open_producer("writer");
     put(&mut cluster, writer, 0, "old");
     // Only the newest versions of keys can be read.
     cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0) }));
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next);
     for _ in 0..2 {
@@ -202,10 +203,10 @@ pub(crate) fn wait_for_space(cluster: &mut ManualCluster) {
 #[test]
 fn immediate_trim_frees_disk_space_without_further_writes() {
     let mut cluster = ManualCluster::with_leader();
-    let writer = cluster.open("writer");
+    let writer = cluster.open_producer("writer");
     put(&mut cluster, writer, 0, "old");
     cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0) }));
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next - 1);
     assert!(!cluster.core(1).is_reclaim_urgent(), "no immediate trim was requested");
@@ -222,14 +223,14 @@ fn immediate_trim_frees_disk_space_without_further_writes() {
 #[test]
 fn watcher_whose_changes_are_compacted_gets_a_snapshot() {
     let mut cluster = ManualCluster::with_leader();
-    let writer = cluster.open("writer");
+    let writer = cluster.open_producer("writer");
     put(&mut cluster, writer, 0, "key");
     let watch = WatchQuery::new(KeyRange::all()).since(Revision(2));
     let request_id = cluster.send(Request::Watch(watch));
     cluster.run_until_idle();
     assert!(matches!(cluster.poll_response(), Some((id, Response::Watch(_))) if id == request_id));
     cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0) }));
-    let producer = cluster.open("a");
+    let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next);
     for _ in 0..2 {
@@ -245,11 +246,11 @@ fn watcher_whose_changes_are_compacted_gets_a_snapshot() {
 
 /// Copies a snapshot from one broker's disk to the disk of a stopped broker.
 fn transfer_snapshot(from: &MemoryDisk, to: &std::sync::Arc<dyn Disk>) {
-    let snapshot = Snapshot::newest(from).unwrap().expect("the source has a checkpoint");
+    let snapshot = Snapshot::load_newest(from).unwrap().expect("the source has a checkpoint");
     let settings = sequor_wal::LogSettings { segment_bytes: 4 << 20, ..Default::default() };
     let mut next = snapshot.install(to, &BrokerIdentity::load(&**to).unwrap(), settings).unwrap();
     while let SnapshotInstallStep::Receive(receiver) = next {
-        let gap = receiver.missing();
+        let gap = receiver.missing_entries();
         next = receiver.append(read_gap_entries(from, gap, 1 << 20).unwrap()).unwrap();
     }
     assert!(matches!(next, SnapshotInstallStep::Done), "{next:?}");
@@ -260,27 +261,27 @@ fn follower_whose_next_entry_is_trimmed_gets_a_snapshot() {
     let mut cluster = ManualCluster::with_leader();
     // Broker 3 misses all following entries.
     let (disk, level) = (cluster.disks[2].clone(), sequor_state::entry_effects::FEATURE_LEVEL);
-    cluster.partitioned = Some(3);
-    let producer = cluster.open("a");
+    cluster.partitioned_broker = Some(3);
+    let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next - 5);
     for id in [1, 1, 2, 2] {
         write_checkpoint(&mut cluster, id);
     }
     assert!(cluster.core(3).log().last_index() < cluster.core(1).log().first_index());
-    cluster.partitioned = None;
+    cluster.partitioned_broker = None;
     for _ in 0..1000 {
         cluster.now = cluster.now + TICK_US;
         let now = cluster.now;
         (1..=3).for_each(|id| cluster.core(id).handle_tick(now));
         cluster.run_until_idle();
-        if cluster.core(3).halted().is_some() {
+        if cluster.core(3).halt_reason().is_some() {
             break;
         }
     }
-    let halted = cluster.core(3).halted();
+    let halted = cluster.core(3).halt_reason();
     assert!(matches!(halted, Some(HaltReason::NeedsSnapshot { leader: BrokerId(1) })), "{halted:?}");
-    disk.kill();
+    disk.simulate_process_kill();
     let shared: std::sync::Arc<dyn Disk> = std::sync::Arc::new(disk.clone());
     transfer_snapshot(&cluster.disks[0], &shared);
     assert!(snapshot_install::finish(&shared).unwrap());
@@ -291,13 +292,13 @@ fn follower_whose_next_entry_is_trimmed_gets_a_snapshot() {
     });
     let last = blocks.last().unwrap();
     assert_eq!(
-        (last.entries, last.commit),
-        (0, last.previous.index),
+        (last.entry_count, last.commit_index),
+        (0, last.prev_entry.index),
         "the sync marker distinguishes earlier corruption from a torn write"
     );
     let start = load_newest_checkpoint(&cluster, 3);
     *cluster.core(3) = restart_from(start, &disk, 3, level);
-    assert_eq!(offset_of(&cluster.call(append(producer, next, "more"))), (Offset(next), false));
+    assert_eq!(offset_of(&cluster.call(append_request(producer, next, "more"))), (Offset(next), false));
     // Broker 3 reports its last index, and receives the remaining entries and the commit index.
     for _ in 0..100 {
         cluster.now = cluster.now + TICK_US;

@@ -86,7 +86,7 @@ fn append_once_recognises_records_that_were_trimmed() {
         let client = cluster.client().await.unwrap();
         let orders = |count| (0..count).map(|number| Record::new(format!("order {number}")));
         client.append_once("orders", orders(5)).await.unwrap();
-        client.trim(Offset(5)).await.unwrap();
+        client.cluster().trim_log(Offset(5)).await.unwrap();
         let again = client.append_once("orders", orders(6)).await.unwrap();
         assert_eq!((again.already, again.new, client.end().await.unwrap().end), (5, 1, Offset(6)));
     });

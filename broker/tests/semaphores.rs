@@ -13,7 +13,7 @@ use crate::harness::with_cluster;
 
 /// Waits until a lock has `length` holders and waiters.
 async fn wait_for_queue_length(client: &Client, name: &str, length: usize) {
-    while client.lock_entries(name).await.unwrap().len() != length {
+    while client.locks().entries(name).await.unwrap().len() != length {
         yield_now().await;
     }
 }
@@ -22,7 +22,7 @@ async fn wait_for_queue_length(client: &Client, name: &str, length: usize) {
 /// meanwhile.
 async fn handover_bytes(client: &Client, name: &'static str, slots: usize, waiters: usize) -> u64 {
     let sent = async || {
-        let report = client.status(BrokerId(1), Duration::from_secs(10)).await.unwrap();
+        let report = client.cluster().status(BrokerId(1), Duration::from_secs(10)).await.unwrap();
         report.status.counters.bytes_sent
     };
     let mut held = Vec::new();

@@ -11,7 +11,7 @@ use crate::manual_cluster::*;
 
 const TTL_MS: u64 = 500;
 
-fn open(cluster: &mut ManualCluster) -> ProducerId {
+fn open_session(cluster: &mut ManualCluster) -> ProducerId {
     let open = OpenSessionRequest {
         instance: Instance([5; 16]),
         ttl_ms: TTL_MS,
@@ -29,7 +29,7 @@ fn keep_alive(cluster: &mut ManualCluster, session: ProducerId) -> Response {
 }
 
 /// Advances time by `ms`, tick by tick.
-fn advance(cluster: &mut ManualCluster, ms: u64) {
+fn advance_ms(cluster: &mut ManualCluster, ms: u64) {
     for _ in 0..ms * 1000 / TICK_US {
         cluster.now = cluster.now + TICK_US;
         let now = cluster.now;
@@ -38,58 +38,58 @@ fn advance(cluster: &mut ManualCluster, ms: u64) {
     }
 }
 
-fn sessions(cluster: &mut ManualCluster) -> Vec<usize> {
+fn session_counts(cluster: &mut ManualCluster) -> Vec<usize> {
     (1..=3).map(|id| cluster.core(id).state().sessions().len()).collect()
 }
 
 #[test]
 fn session_expires_without_keep_alives_but_not_before_its_ttl() {
     let mut cluster = ManualCluster::with_leader();
-    let session = open(&mut cluster);
-    assert!(matches!(cluster.call(append(session, 0, "x")), Response::Append(_)));
+    let session = open_session(&mut cluster);
+    assert!(matches!(cluster.call(append_request(session, 0, "x")), Response::Append(_)));
     for _ in 0..10 {
-        advance(&mut cluster, TTL_MS - 50);
+        advance_ms(&mut cluster, TTL_MS - 50);
         assert_eq!(
             keep_alive(&mut cluster, session),
             Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![TTL_MS] })
         );
     }
-    advance(&mut cluster, TTL_MS - 20);
-    assert_eq!(sessions(&mut cluster), [1, 1, 1]);
-    advance(&mut cluster, 100);
-    assert_eq!(sessions(&mut cluster), [0, 0, 0]);
+    advance_ms(&mut cluster, TTL_MS - 20);
+    assert_eq!(session_counts(&mut cluster), [1, 1, 1]);
+    advance_ms(&mut cluster, 100);
+    assert_eq!(session_counts(&mut cluster), [0, 0, 0]);
     assert_eq!(
         keep_alive(&mut cluster, session),
         Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![0] })
     );
-    assert_eq!(cluster.call(append(session, 0, "x")), Response::Rejected(Rejection::SessionExpired));
-    assert_eq!(cluster.call(append(session, 1, "y")), Response::Rejected(Rejection::SessionExpired));
+    assert_eq!(cluster.call(append_request(session, 0, "x")), Response::Rejected(Rejection::SessionExpired));
+    assert_eq!(cluster.call(append_request(session, 1, "y")), Response::Rejected(Rejection::SessionExpired));
 }
 
 #[test]
 fn received_keep_alive_is_applied_before_a_due_expiry() {
     let mut cluster = ManualCluster::with_leader();
-    let session = open(&mut cluster);
+    let session = open_session(&mut cluster);
     cluster.now = cluster.now + (TTL_MS + 10) * 1000;
     assert_eq!(
         keep_alive(&mut cluster, session),
         Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![TTL_MS] })
     );
-    assert_eq!(sessions(&mut cluster)[0], 1);
+    assert_eq!(session_counts(&mut cluster)[0], 1);
 }
 
 #[test]
 fn unlogged_keep_alive_is_not_confirmed_without_a_quorum() {
     let mut cluster = ManualCluster::with_leader();
-    let session = open(&mut cluster);
+    let session = open_session(&mut cluster);
     keep_alive(&mut cluster, session);
     let before = cluster.core(1).status().last_index;
-    cluster.partitioned = Some(1);
+    cluster.partitioned_broker = Some(1);
     cluster.send(KeepAliveRequest { sessions: vec![session] }.into());
-    advance(&mut cluster, 50);
+    advance_ms(&mut cluster, 50);
     assert_eq!(cluster.poll_response(), None);
-    cluster.partitioned = None;
-    advance(&mut cluster, 50);
+    cluster.partitioned_broker = None;
+    advance_ms(&mut cluster, 50);
     let renewed = Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![TTL_MS] });
     assert_eq!(cluster.poll_response().unwrap().1, renewed);
     assert_eq!(cluster.core(1).status().last_index, before);
@@ -111,21 +111,21 @@ fn lease_does_not_inherit_the_deadline_of_a_revoked_lease_with_its_id() {
     cluster.send(KeepAliveRequest { sessions: vec![session] }.into());
     cluster.send(RevokeRequest { session }.into());
     cluster.send(grant(4 * TTL_MS).into());
-    advance(&mut cluster, 3 * TTL_MS);
+    advance_ms(&mut cluster, 3 * TTL_MS);
     assert_eq!(std::iter::from_fn(|| cluster.poll_response()).count(), 3);
-    let listing = cluster.call(ListLeasesRequest::one(session, Bytes::new()).into());
+    let listing = cluster.call(ListLeasesRequest::for_session(session, Bytes::new()).into());
     let Response::ListLeases(listing) = listing else { panic!("{listing:?}") };
-    assert!(listing.only(session).unwrap().remaining_ms > TTL_MS / 2);
-    advance(&mut cluster, 2 * TTL_MS);
-    assert_eq!(sessions(&mut cluster), [0, 0, 0]);
+    assert!(listing.into_lease_info(session).unwrap().remaining_ms > TTL_MS / 2);
+    advance_ms(&mut cluster, 2 * TTL_MS);
+    assert_eq!(session_counts(&mut cluster), [0, 0, 0]);
 }
 
 #[test]
 fn a_leader_without_sessions_writes_nothing_as_time_passes() {
     let mut cluster = ManualCluster::with_leader();
-    advance(&mut cluster, 200);
+    advance_ms(&mut cluster, 200);
     let before = cluster.core(1).status().last_index;
-    advance(&mut cluster, 5_000);
+    advance_ms(&mut cluster, 5_000);
     assert_eq!(cluster.core(1).status().last_index, before);
 }
 

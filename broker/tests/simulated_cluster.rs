@@ -10,7 +10,7 @@ use sequor_client::{
 use sequor_sim::{NetworkProfile, SimulatedCluster, SimulationBuilder, simulate};
 use tokio::time::sleep;
 
-use crate::record_helpers::{append, numbered_values, open, read, read_with_times};
+use crate::record_helpers::{append, numbered_values, open_producer, read_values, read_with_times};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -49,11 +49,11 @@ fn group_member_receives_records_only_while_it_holds_its_lock() {
         cluster.kill(BrokerId(1)).unwrap();
         sleep(2 * SECOND).await;
         cluster.restart(BrokerId(1)).unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         append(&producer, "order 1").await;
         assert_eq!(first.recv().await.unwrap().offset, Offset(0), "the outage did not expire the lock");
 
-        client.revoke(first.lock().lease().id()).await.unwrap();
+        client.leases().revoke(first.lock().lease().id()).await.unwrap();
         let mut second = cluster.client().await.unwrap().consumer("pay").join().await.unwrap();
         append(&producer, "order 2").await;
         assert_eq!(second.recv().await.unwrap().offset, Offset(0), "the record was not committed");
@@ -68,7 +68,7 @@ fn power_cuts_of_all_brokers_lose_nothing_that_was_acknowledged() {
     for seed in 0..SEEDS {
         simulate(seed, 3, |cluster| async move {
             let client = cluster.client().await.unwrap();
-            let producer = open(&client).await;
+            let producer = open_producer(&client).await;
             let cuts = async {
                 for round in 1..=3 {
                     wait_until_written(&cluster, round * 20).await;
@@ -83,7 +83,7 @@ fn power_cuts_of_all_brokers_lose_nothing_that_was_acknowledged() {
             };
             tokio::join!(cuts, append_all(&producer, numbered_values(100)));
             wait_until_replicated(&cluster, 100).await;
-            assert_eq!(read(&client).await, numbered_values(100), "seed {seed}");
+            assert_eq!(read_values(&client).await, numbered_values(100), "seed {seed}");
         });
     }
 }
@@ -92,7 +92,7 @@ fn power_cuts_of_all_brokers_lose_nothing_that_was_acknowledged() {
 fn idle_day_passes_without_an_election() {
     let elapsed = simulate(1, 3, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         append(&producer, "morning").await;
         let before = cluster.status(cluster.leader().await.unwrap()).unwrap();
         sleep(DAY).await;
@@ -115,7 +115,7 @@ fn idle_day_passes_without_an_election() {
 fn age_based_retention_trims_an_idle_log() {
     SimulationBuilder::new(1).retention(DAY).run(async |cluster| {
         let client = cluster.client().await.unwrap();
-        append_all(&open(&client).await, vec!["x".repeat(500_000); 40]).await;
+        append_all(&open_producer(&client).await, vec!["x".repeat(500_000); 40]).await;
         sleep(23 * HOUR).await;
         assert_eq!(client.end().await.unwrap().first, Offset(0));
         sleep(HOUR + HOUR / 2).await;
@@ -128,7 +128,7 @@ fn age_based_retention_trims_an_idle_log() {
 fn age_based_retention_keeps_recent_records_of_a_slow_log() {
     SimulationBuilder::new(1).brokers(1).limit(21 * DAY).retention(DAY).run(async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (producer, per_day) = (open(&client).await, 144);
+        let (producer, per_day) = (open_producer(&client).await, 144);
         for offset in 0..20 * per_day {
             append(&producer, "small").await;
             sleep(DAY / per_day).await;
@@ -146,7 +146,7 @@ fn age_based_retention_keeps_recent_records_of_a_slow_log() {
 fn last_records_expire_even_if_only_key_writes_follow() {
     SimulationBuilder::new(1).brokers(1).retention(DAY).run(async |cluster| {
         let client = cluster.client().await.unwrap();
-        append(&open(&client).await, "last").await;
+        append(&open_producer(&client).await, "last").await;
         for _ in 0..15 {
             client.kv().put("large", vec![b'x'; 200_000]).await.unwrap();
         }
@@ -200,7 +200,7 @@ fn frequent_idle_skips_cause_no_election() {
 fn day_with_hourly_appends_and_leader_crashes_loses_nothing() {
     let elapsed = simulate(3, 3, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         for hour in 0..24 {
             append(&producer, format!("record {hour}")).await;
             let dead = cluster.kill_leader().await.unwrap();
@@ -208,7 +208,7 @@ fn day_with_hourly_appends_and_leader_crashes_loses_nothing() {
             cluster.restart(dead).unwrap();
             sleep(HOUR - HOUR / 6).await;
         }
-        assert_eq!(read(&client).await, numbered_values(24));
+        assert_eq!(read_values(&client).await, numbered_values(24));
         cluster.elapsed()
     });
     assert!(elapsed >= DAY && elapsed < DAY + 60 * SECOND, "{elapsed:?}");
@@ -221,7 +221,7 @@ fn run_with_faults(seed: u64) -> (u32, Duration, Vec<(String, i64)>) {
             &NetworkProfile::default().lost(50).delay(Duration::ZERO..=20 * SECOND / 1000),
         );
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         let faults = async {
             for round in 1..=3 {
                 wait_until_written(&cluster, round * 10).await;
@@ -345,7 +345,7 @@ fn append_without_a_leader_is_definitely_not_applied_after_the_timeout() {
 fn session_lives_while_it_is_kept_alive_and_expires_on_time() {
     simulate(1, 3, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let session = client.session(HOUR / 6).open().await.unwrap();
+        let session = client.anonymous_producer(HOUR / 6).open().await.unwrap();
         sleep(DAY / 4).await;
         append(&session, "still there").await;
         client.close_without_flush().await;
@@ -362,7 +362,7 @@ fn session_lives_while_it_is_kept_alive_and_expires_on_time() {
 fn a_leader_whose_disk_hangs_is_replaced() {
     simulate(1, 3, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         append(&producer, "a").await;
         let leader = cluster.leader().await.unwrap();
         cluster.hang_disk(leader, HOUR).unwrap();
@@ -379,7 +379,7 @@ fn a_leader_whose_disk_hangs_is_replaced() {
 fn full_disks_reject_writes_until_space_is_freed() {
     simulate(1, 3, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         for id in cluster.brokers() {
             cluster.fill_disk(id, true).unwrap();
         }
@@ -404,7 +404,7 @@ fn full_disks_reject_writes_until_space_is_freed() {
 fn broker_clock_jump_does_not_advance_virtual_time() {
     let elapsed = simulate(1, 3, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         for id in cluster.brokers() {
             append(&producer, format!("before {id} jumps")).await;
             cluster.jump_clock(id, DAY).unwrap();
@@ -419,7 +419,7 @@ fn broker_clock_jump_does_not_advance_virtual_time() {
 fn a_link_is_cut_in_one_direction() {
     simulate(2, 3, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         let leader = cluster.leader().await.unwrap();
         let follower = cluster.brokers().into_iter().find(|id| *id != leader).unwrap();
         cluster.cut_link(leader, follower).unwrap();
@@ -439,7 +439,7 @@ fn network_delay_slows_down_appends() {
     let delay = Duration::from_millis(40);
     let took = simulate(1, 3, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         append(&producer, "a").await;
         cluster.set_network_profile(&NetworkProfile::default().delay(delay..=delay));
         let before = cluster.elapsed();
@@ -495,7 +495,7 @@ fn stuck_program_panics_at_the_time_limit() {
 fn leftover_tasks_end_with_the_program() {
     let cluster = simulate(1, 1, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         let _unanswered = producer.send(Record::new("a")).await.unwrap();
         let _reading = tokio::spawn(async move {
             let mut tail = client.tail(Offset(0)).await.unwrap();
@@ -514,7 +514,8 @@ fn filtered_tail_gets_exactly_its_records_despite_leader_crashes() {
     for seed in 0..SEEDS {
         simulate(seed, 3, |cluster| async move {
             let client = cluster.client().await.unwrap();
-            let (wanted, other) = (open(&client).await, client.producer("other").open().await.unwrap());
+            let (wanted, other) =
+                (open_producer(&client).await, client.producer("other").open().await.unwrap());
             let writing = async {
                 for number in 0..100 {
                     let record =

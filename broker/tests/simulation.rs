@@ -7,7 +7,7 @@
 
 use std::{ops::Range, thread, time::Instant};
 
-use sequor_sim::{FaultProfile, SimulationSummary, run, shrink};
+use sequor_sim::{FaultProfile, SimulationSummary, run, shrink_fault_schedule};
 
 const SEEDS: Range<u64> = 0..2;
 /// A run with at least this many seeds must cover every expected state.
@@ -22,10 +22,10 @@ fn seeds() -> Range<u64> {
 fn check_seed(seed: u64, profile: FaultProfile) -> SimulationSummary {
     run(seed, profile).unwrap_or_else(|violation| {
         eprintln!("seed {seed} ({profile:?}): {violation}; shrinking the fault schedule");
-        let Ok((schedule, shrunk_violation)) = shrink(seed, profile) else {
+        let Ok((schedule, shrunk_violation)) = shrink_fault_schedule(seed, profile) else {
             panic!("seed {seed} does not fail deterministically")
         };
-        let lines: Vec<String> = schedule.lines().collect();
+        let lines: Vec<String> = schedule.display_lines().collect();
         panic!(
             "seed {seed} ({profile:?}): {violation}\n{}\nviolation with this schedule: {shrunk_violation}",
             lines.join("\n")
@@ -39,7 +39,7 @@ fn check_seeds(seeds: &Range<u64>, profile: FaultProfile) -> SimulationSummary {
     let share = |first: usize| {
         let mut total = SimulationSummary::default();
         let seeds = seeds.clone().skip(first).step_by(threads);
-        seeds.for_each(|seed| total.add(&check_seed(seed, profile)));
+        seeds.for_each(|seed| total.merge(&check_seed(seed, profile)));
         total
     };
     thread::scope(|scope| {
@@ -47,7 +47,7 @@ fn check_seeds(seeds: &Range<u64>, profile: FaultProfile) -> SimulationSummary {
         let mut total = SimulationSummary::default();
         workers
             .into_iter()
-            .for_each(|part| total.add(&part.join().expect("a seed failed: see the output above")));
+            .for_each(|part| total.merge(&part.join().expect("a seed failed: see the output above")));
         total
     })
 }
@@ -58,8 +58,8 @@ fn run_without_faults_has_one_election_and_no_retries() {
     let count_of =
         |label| summary.coverage.iter().find(|(name, _)| *name == label).map_or(0, |(_, count_of)| count_of);
     assert_eq!(count_of("elected"), 1, "there is no reason for a second election");
-    assert_eq!(summary.duplicates, 0, "there is no reason for a retry");
-    assert!(summary.acknowledged > 500, "{summary:?}");
+    assert_eq!(summary.duplicate_batches, 0, "there is no reason for a retry");
+    assert!(summary.acknowledged_batches > 500, "{summary:?}");
 }
 
 #[test]
@@ -71,17 +71,17 @@ fn invariants_hold_under_random_faults() {
     eprintln!(
         "{count} seeds in {:.1} s: {} events, {} batches acknowledged, {} records delivered, {:.0} s simulated",
         started.elapsed().as_secs_f64(),
-        total.events,
-        total.acknowledged,
-        total.delivered,
-        total.quiescent_us as f64 / 1e6
+        total.event_count,
+        total.acknowledged_batches,
+        total.delivered_records,
+        total.time_to_quiescence_us as f64 / 1e6
     );
     total.coverage.iter().for_each(|(label, count_of)| eprintln!("{count_of:>10}  {label}"));
     if count >= SEEDS_FOR_FULL_COVERAGE {
-        let missing: Vec<_> = total.coverage.missing(FaultProfile::Swarm).collect();
+        let missing: Vec<_> = total.coverage.missing_states(FaultProfile::Swarm).collect();
         assert!(missing.is_empty(), "never reached: {missing:?}");
-        assert!(total.acknowledged > 500 * count, "the clients make too little progress: {total:?}");
-        assert!(total.quiescent_us > 60_000_000 * count, "the runs are too short: {total:?}");
+        assert!(total.acknowledged_batches > 500 * count, "the clients make too little progress: {total:?}");
+        assert!(total.time_to_quiescence_us > 60_000_000 * count, "the runs are too short: {total:?}");
     }
 }
 
@@ -89,7 +89,7 @@ fn invariants_hold_under_random_faults() {
 fn lost_or_stale_files_are_detected_or_harmless() {
     // `sequor-lab simulate --profile loss` runs more seeds, and requires that each outcome is covered.
     let total = check_seeds(&(0..2), FaultProfile::Loss);
-    assert!(total.acknowledged > 0, "{total:?}");
+    assert!(total.acknowledged_batches > 0, "{total:?}");
 }
 
 #[test]
@@ -97,10 +97,10 @@ fn invariants_hold_during_membership_changes() {
     // `sequor-lab simulate --profile members` runs more seeds, and requires that each state is covered.
     let seeds = if std::env::var("SEQUOR_SEEDS").is_ok() { seeds() } else { 0..2 };
     let total = check_seeds(&seeds, FaultProfile::Members);
-    assert!(total.acknowledged > 0, "{total:?}");
+    assert!(total.acknowledged_batches > 0, "{total:?}");
     total.coverage.iter().for_each(|(label, count_of)| eprintln!("{count_of:>10}  {label}"));
     if seeds.end - seeds.start >= SEEDS_FOR_FULL_COVERAGE {
-        let missing: Vec<_> = total.coverage.missing(FaultProfile::Members).collect();
+        let missing: Vec<_> = total.coverage.missing_states(FaultProfile::Members).collect();
         assert!(missing.is_empty(), "never reached: {missing:?}");
     }
 }

@@ -5,14 +5,14 @@ use std::time::Duration;
 use sequor_client::{Producer, Record, protocol::Offset};
 use sequor_sim::{NetworkProfile, SimulatedCluster, simulate};
 
-use crate::record_helpers::{append, open};
+use crate::record_helpers::{append, open_producer};
 
 const RECORD_BYTES: usize = 50_000;
 /// 10 Mbit/s.
 const BYTES_PER_SECOND: u64 = 1_250_000;
 
 /// Appends `records` large records with a new client, in batches of one, and waits for all of them.
-async fn import(cluster: &SimulatedCluster, records: usize) {
+async fn append_large_records(cluster: &SimulatedCluster, records: usize) {
     let client = cluster.client().await.unwrap();
     let producer =
         client.producer("import").batch_bytes(RECORD_BYTES + 1000).in_flight(256).open().await.unwrap();
@@ -54,7 +54,7 @@ fn follower_catches_up_at_the_speed_of_the_link() {
         let leader = cluster.leader().await.unwrap();
         let follower = cluster.brokers().into_iter().find(|id| *id != leader).unwrap();
         cluster.kill(follower).unwrap();
-        import(&cluster, 60).await;
+        append_large_records(&cluster, 60).await;
         cluster.set_network_profile(&NetworkProfile::default().bandwidth(BYTES_PER_SECOND));
         let started = cluster.elapsed();
         cluster.restart(follower).unwrap();
@@ -68,10 +68,10 @@ fn follower_catches_up_at_the_speed_of_the_link() {
 fn small_writes_overtake_an_import_that_fills_the_link() {
     simulate(1, 3, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let producer = open(&client).await;
+        let producer = open_producer(&client).await;
         cluster.set_network_profile(&NetworkProfile::default().bandwidth(BYTES_PER_SECOND));
         let started = cluster.elapsed();
-        let slowest = slowest_write_during(&cluster, &producer, import(&cluster, 100)).await;
+        let slowest = slowest_write_during(&cluster, &producer, append_large_records(&cluster, 100)).await;
         assert!(slowest < Duration::from_secs(1), "{slowest:?}");
         // The leader sends each record to two followers.
         let (took, ideal) = (cluster.elapsed() - started, transmission_time(2 * 100));
@@ -83,7 +83,8 @@ fn small_writes_overtake_an_import_that_fills_the_link() {
 fn producer_with_default_limits_leaves_room_for_small_writes_at_2_mbit() {
     simulate(1, 3, |cluster| async move {
         let (client, other_client) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
-        let (importer, writer) = (client.producer("import").open().await.unwrap(), open(&other_client).await);
+        let (importer, writer) =
+            (client.producer("import").open().await.unwrap(), open_producer(&other_client).await);
         cluster.set_network_profile(&NetworkProfile::default().bandwidth(BYTES_PER_SECOND / 5));
         for _ in 0..3000 {
             drop(importer.send(Record::new(vec![b'x'; 1000])).await.unwrap());
@@ -144,7 +145,7 @@ fn import_on_a_fast_link_takes_few_round_trips() {
         cluster.leader().await.unwrap();
         cluster.set_network_profile(&NetworkProfile::default().delay(delay..=delay).bandwidth(1_000_000_000));
         let started = cluster.elapsed();
-        import(&cluster, 200).await;
+        append_large_records(&cluster, 200).await;
         // A window that did not grow would need 67 round trips.
         let round_trips = (cluster.elapsed() - started).div_duration_f64(2 * delay);
         assert!(round_trips < 15.0, "{round_trips}");

@@ -29,14 +29,14 @@ async fn set_fences(
 }
 
 async fn usage_of(client: &Client, of: LimitedResourceKind) -> ResourceUsage {
-    let health = client.status(BrokerId(1), Duration::from_secs(10)).await.unwrap().health;
+    let health = client.cluster().status(BrokerId(1), Duration::from_secs(10)).await.unwrap().health;
     health.usage.into_iter().find(|usage| usage.of == of).unwrap()
 }
 
 #[test]
 fn fence_can_be_removed_at_the_fence_limit() {
     with_cluster(1, |_cluster, client| async move {
-        let lease = client.grant(Duration::from_secs(60)).await.unwrap();
+        let lease = client.leases().grant(Duration::from_secs(60)).await.unwrap();
         for from in (0..FENCES_MAX).step_by(128) {
             if from + 128 == FENCES_MAX {
                 set_fences(&client, lease, from..=FENCES_MAX)
@@ -58,10 +58,11 @@ fn fence_can_be_removed_at_the_fence_limit() {
         assert!(rejected.to_string().contains("sequor fence remove"), "{rejected}");
 
         // The full list is far larger than one response.
-        let all: Vec<_> = client.fences().await.unwrap().into_iter().map(|fence| fence.scope).collect();
+        let all: Vec<_> =
+            client.fences().list().await.unwrap().into_iter().map(|fence| fence.scope).collect();
         assert_eq!(all, (0..FENCES_MAX).map(scope).collect::<Vec<_>>());
-        assert!(client.remove_fence(scope(7)).await.unwrap());
-        assert!(!client.remove_fence(scope(7)).await.unwrap(), "it is gone");
+        assert!(client.fences().remove(scope(7)).await.unwrap());
+        assert!(!client.fences().remove(scope(7)).await.unwrap(), "it is gone");
         set_fences(&client, lease, FENCES_MAX..=FENCES_MAX).await.unwrap();
     });
 }
@@ -69,7 +70,7 @@ fn fence_can_be_removed_at_the_fence_limit() {
 #[test]
 fn keys_of_a_lease_are_paginated() {
     with_cluster(1, |_cluster, client| async move {
-        let lease = client.grant(Duration::from_secs(60)).await.unwrap();
+        let lease = client.leases().grant(Duration::from_secs(60)).await.unwrap();
         let key = |number| Bytes::from(format!("{number:0>80}"));
         let keys: Vec<_> = (0..2500).map(key).collect();
         let puts = keys.iter().map(|key| Op::put(key.clone(), "").with_lease(lease));
@@ -77,10 +78,10 @@ fn keys_of_a_lease_are_paginated() {
         let (mut found, mut from) = (Vec::new(), Some(Bytes::new()));
         while let Some(next) = from {
             let page = client
-                .call(ListLeasesRequest::one(lease.into(), next))
+                .call(ListLeasesRequest::for_session(lease.into(), next))
                 .await
                 .unwrap()
-                .only(lease.into())
+                .into_lease_info(lease.into())
                 .unwrap();
             assert!(!page.keys.is_empty());
             found.extend(page.keys);

@@ -28,14 +28,15 @@ pub(crate) fn append_to(topic: &str, producer: ProducerId, sequence: u64, bytes:
     AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(sequence), batch }.into()
 }
 
-pub(crate) fn create(name: &str, retention: TopicRetention) -> Request {
+pub(crate) fn create_topic_request(name: &str, retention: TopicRetention) -> Request {
     ChangeTopicRequest { name: name.into(), change: TopicChange::Create(retention) }.into()
 }
 
 /// Returns the topic offset and the log offset of each batch that the leader delivers.
 fn read_topic(cluster: &mut ManualCluster, topic: &str) -> Vec<(u64, u64)> {
-    let (mut reader, mut all) = (Subscription::filtered(Offset(0), RecordFilter::topic(topic)), Vec::new());
-    while let Some(delivery) = cluster.core(1).deliver(&mut reader, 1 << 20).unwrap() {
+    let (mut reader, mut all) =
+        (Subscription::with_filter(Offset(0), RecordFilter::topic(topic)), Vec::new());
+    while let Some(delivery) = cluster.core(1).read_subscription(&mut reader, 1 << 20).unwrap() {
         let positions = delivery.batches().map(|stored| stored.unwrap().position);
         all.extend(positions.map(|position| (position.topic_offset().unwrap().0, position.offset.0)));
     }
@@ -43,7 +44,7 @@ fn read_topic(cluster: &mut ManualCluster, topic: &str) -> Vec<(u64, u64)> {
 }
 
 /// Lets the leader write checkpoints and run the disk reads and slices of relocations, until it has freed all it can.
-fn free_space(cluster: &mut ManualCluster) {
+fn reclaim_space(cluster: &mut ManualCluster) {
     for _ in 0..1000 {
         if cluster.core(1).is_checkpoint_due(0, u64::MAX) {
             write_checkpoint(cluster, 1);
@@ -64,27 +65,27 @@ fn free_space(cluster: &mut ManualCluster) {
 #[test]
 fn kept_records_are_relocated_with_both_offsets_and_the_old_segments_are_deleted() {
     let mut cluster = ManualCluster::with_leader();
-    cluster.call(create("audit", TopicRetention::FOREVER));
-    let (auditor, noise) = (cluster.open("auditor"), cluster.open("noise"));
+    cluster.call(create_topic_request("audit", TopicRetention::FOREVER));
+    let (auditor, noise) = (cluster.open_producer("auditor"), cluster.open_producer("noise"));
     let (mut expected, mut next) = (Vec::new(), 0);
     // The second round appends to a relocated extent, and relocates it again.
     for round in 0..2 {
         for sequence in 5 * round..5 * round + 5 {
-            expected.push((sequence, cluster.core(1).end().0));
+            expected.push((sequence, cluster.core(1).end_offset().0));
             cluster.call(append_to("audit", auditor, sequence, 100_000));
         }
         let written = cluster.core(1).applied_index();
         next = fill_segments(&mut cluster, noise, next);
-        let end = cluster.core(1).end();
+        let end = cluster.core(1).end_offset();
         trim(&mut cluster, end.0);
-        cluster.disks[0].set_cold(true);
-        free_space(&mut cluster);
-        cluster.disks[0].set_cold(false);
+        cluster.disks[0].set_page_cache_cold(true);
+        reclaim_space(&mut cluster);
+        cluster.disks[0].set_page_cache_cold(false);
 
         assert!(cluster.core(1).log().first_index() > written, "round {round}: the originals are deleted");
         assert_eq!(read_topic(&mut cluster, "audit"), expected);
-        assert_eq!(cluster.core(1).end(), end, "a relocation appends no record");
-        assert_eq!(cluster.core(1).deliver(&mut Subscription::new(end), 1 << 20), Ok(None));
+        assert_eq!(cluster.core(1).end_offset(), end, "a relocation appends no record");
+        assert_eq!(cluster.core(1).read_subscription(&mut Subscription::new(end), 1 << 20), Ok(None));
     }
     assert_eq!(cluster.cores[1].state().hash(), cluster.cores[0].state().hash());
 }
@@ -92,13 +93,13 @@ fn kept_records_are_relocated_with_both_offsets_and_the_old_segments_are_deleted
 #[test]
 fn topic_that_fills_most_of_the_trimmed_segments_is_not_relocated() {
     let mut cluster = ManualCluster::with_leader();
-    cluster.call(create("big", TopicRetention::FOREVER));
-    cluster.commit([Op::put("small", "v".repeat(100))]);
-    let producer = cluster.open("p");
+    cluster.call(create_topic_request("big", TopicRetention::FOREVER));
+    cluster.commit_ops([Op::put("small", "v".repeat(100))]);
+    let producer = cluster.open_producer("p");
     (0..20).for_each(|sequence| _ = cluster.call(append_to("big", producer, sequence, 900_000)));
     trim(&mut cluster, 20);
     let written = cluster.core(1).log().counters().block_bytes;
-    free_space(&mut cluster);
+    reclaim_space(&mut cluster);
     assert!(cluster.core(1).log().counters().block_bytes < written + 900_000, "no record is copied");
     let pins = cluster.core(1).retention_status().pins;
     assert_eq!(
@@ -112,29 +113,29 @@ fn topic_that_fills_most_of_the_trimmed_segments_is_not_relocated() {
 #[test]
 fn corrupt_link_between_batches_stops_the_broker_instead_of_misleading_the_reader() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("p");
+    let producer = cluster.open_producer("p");
     (0..3).for_each(|sequence| _ = cluster.call(append_to("needle", producer, sequence, 10)));
     let (name, content) = cluster.disks[0]
         .list()
         .unwrap()
         .into_iter()
-        .filter_map(|name| Some((name.clone(), cluster.disks[0].image(&name)?)))
+        .filter_map(|name| Some((name.clone(), cluster.disks[0].file_content(&name)?)))
         .find(|(_, content)| content.windows(6).any(|it| it == b"needle"))
         .unwrap();
     // The link to the previous batch is 24 bytes before the batch, whose header and record precede the topic's name.
     let name_at = content.windows(6).rposition(|it| it == b"needle").unwrap();
-    cluster.disks[0].flip(&name, (name_at - 12 - 64 - 24) as u64, 0);
+    cluster.disks[0].flip_bit(&name, (name_at - 12 - 64 - 24) as u64, 0);
     let read = cluster
         .core(1)
-        .deliver(&mut Subscription::filtered(Offset(0), RecordFilter::topic("needle")), 1 << 20);
+        .read_subscription(&mut Subscription::with_filter(Offset(0), RecordFilter::topic("needle")), 1 << 20);
     assert!(matches!(read, Err(Rejection::LogUnreadable { .. })), "{read:?}");
-    assert!(matches!(cluster.core(1).halted(), Some(HaltReason::Log(_))));
+    assert!(matches!(cluster.core(1).halt_reason(), Some(HaltReason::Log(_))));
 }
 
 #[test]
 fn restore_drops_a_whole_transaction_that_spans_its_end_offset() {
     let mut cluster = ManualCluster::with_leader();
-    let producer = cluster.open("p");
+    let producer = cluster.open_producer("p");
     let records = ["a", "b", "c"].map(|topic| Record::new("x").with_topic(topic));
     let transaction = records.iter().fold(Transaction::new(), |txn, record| txn.append(record).unwrap());
     cluster.call(transaction.into_request(producer, Epoch(1), Sequence(0)).into());
@@ -149,9 +150,9 @@ fn full_table_rejects_only_new_topics() {
     let settings = ClusterWideSettings { topics_max: 1, ..ClusterWideSettings::default() };
     let genesis = InitialClusterConfig::new(genesis().members().to_vec(), settings).unwrap();
     let mut cluster = ManualCluster::start_with_levels(&genesis, [FEATURE_LEVEL; 3]);
-    cluster.elect_first();
+    cluster.elect_first_broker();
     let (producer, full) =
-        (cluster.open("p"), Rejection::TooMany { of: LimitedResourceKind::Topics, limit: 1 });
+        (cluster.open_producer("p"), Rejection::TooMany { of: LimitedResourceKind::Topics, limit: 1 });
     let records = ["a", "b"].map(|topic| Record::new("x").with_topic(topic));
     let both = records.iter().fold(Transaction::new(), |txn, record| txn.append(record).unwrap());
     assert_eq!(
@@ -159,7 +160,7 @@ fn full_table_rejects_only_new_topics() {
         Response::Rejected(full.clone())
     );
     assert!(matches!(cluster.call(append_to("a", producer, 0, 1)), Response::Append(_)));
-    for request in [append_to("b", producer, 1, 1), create("b", TopicRetention::Log)] {
+    for request in [append_to("b", producer, 1, 1), create_topic_request("b", TopicRetention::Log)] {
         assert_eq!(cluster.call(request), Response::Rejected(full.clone()));
     }
     assert!(matches!(cluster.call(append_to("a", producer, 1, 1)), Response::Append(_)));

@@ -96,7 +96,7 @@ fn readers_of_a_topic_or_a_producer_start_at_any_offset_of_a_long_chain() {
             let first = client.tail_topic("b", Offset(from)).await.unwrap().recv().await.unwrap();
             assert_eq!((first.offset.0, first.log_offset().0), (from, 2 * from + 1));
         }
-        client.trim(Offset(301)).await.unwrap();
+        client.cluster().trim_log(Offset(301)).await.unwrap();
         let by_producer = RecordFilter { producer: Some("writer".into()), ..RecordFilter::default() };
         assert!(read_all(&client, by_producer).await.iter().map(|record| record.offset.0).eq(301..1400));
         assert!(offsets(&client, "a").await.into_iter().eq((151..700).map(|offset| (offset, 2 * offset))));
@@ -137,10 +137,10 @@ fn reader_of_a_deleted_topic_fails_instead_of_reading_its_successor() {
         append_to(&client, ["t"]).await;
         let mut tail = client.tail_topic("t", Offset(0)).await.unwrap();
         tail.recv().await.unwrap();
-        assert!(client.delete_topic("t").await.unwrap());
+        assert!(client.topics().delete("t").await.unwrap());
         append_to(&client, ["t", "t"]).await;
         let error = tail.recv().await.unwrap_err();
-        let deleted = SubscriptionFailure::Rejected(TopicError::Deleted.for_topic("t"));
+        let deleted = SubscriptionFailure::Rejected(TopicError::Deleted.into_rejection("t"));
         assert!(matches!(&error, TailError::Failed(failure) if *failure == deleted), "{error:?}");
         assert_eq!(offsets(&client, "t").await, [(0, 1), (1, 2)]);
     });
@@ -150,15 +150,15 @@ fn reader_of_a_deleted_topic_fails_instead_of_reading_its_successor() {
 fn trim_of_the_log_takes_only_the_topics_that_have_its_retention() {
     simulate(1, 3, async |cluster| {
         let client = cluster.client().await.unwrap();
-        client.create_topic("audit", TopicRetention::FOREVER).await.unwrap();
+        client.topics().create("audit", TopicRetention::FOREVER).await.unwrap();
         append_to(&client, ["audit", "noise", "noise", "noise", "audit"]).await;
-        assert_eq!(client.trim(Offset(3)).await.unwrap(), Offset(3));
+        assert_eq!(client.cluster().trim_log(Offset(3)).await.unwrap(), Offset(3));
         assert_eq!(offsets(&client, "audit").await, [(0, 0), (1, 4)]);
         assert_eq!(offsets(&client, "noise").await, [(2, 3)]);
         let error = client.tail_topic("noise", Offset(1)).await.unwrap().recv().await.unwrap_err();
         assert_eq!(error.trimmed_before(), Some(Offset(2)));
 
-        client.trim_topic("audit", Offset(2), UnprocessedPolicy::Reject).await.unwrap();
+        client.topics().trim("audit", Offset(2), UnprocessedPolicy::Reject).await.unwrap();
         assert_eq!(offsets(&client, "audit").await, []);
         assert_eq!(read_all(&client, RecordFilter::default()).await.len(), 2, "the log keeps its window");
     });
@@ -168,13 +168,18 @@ fn trim_of_the_log_takes_only_the_topics_that_have_its_retention() {
 fn topic_keeps_less_than_the_log_by_size_and_by_age_even_on_an_idle_cluster() {
     simulate(1, 3, async |cluster| {
         let (client, day) = (cluster.client().await.unwrap(), Duration::from_secs(86_400));
-        client.create_topic("small", TopicRetention::Own { age_ms: None, bytes: Some(2000) }).await.unwrap();
         client
-            .create_topic("young", TopicRetention::Own { age_ms: Some(86_400_000), bytes: None })
+            .topics()
+            .create("small", TopicRetention::Own { age_ms: None, bytes: Some(2000) })
+            .await
+            .unwrap();
+        client
+            .topics()
+            .create("young", TopicRetention::Own { age_ms: Some(86_400_000), bytes: None })
             .await
             .unwrap();
         append_to(&client, ["small", "young"].repeat(50)).await;
-        let small = client.topic("small").await.unwrap().unwrap();
+        let small = client.topics().get("small").await.unwrap().unwrap();
         assert!((2000..2250).contains(&small.bytes), "{small:?}");
 
         sleep(day / 2).await;
@@ -197,25 +202,28 @@ fn group_counts_its_lag_in_its_topic_and_protects_the_topic() {
         let order = member.recv().await.unwrap();
         member.commit_with(&order, [record("invoices", 1), record("mail", 1)]).await.unwrap();
         append_to(&client, ["noise", "orders"]).await;
-        let lag = client.lags_of("billing").await.unwrap().remove(0);
+        let lag = client.groups().lags_of("billing").await.unwrap().remove(0);
         assert_eq!((lag.group.position, lag.records, lag.is_exact), (Offset(1), 3, true));
         assert_eq!(offsets(&client, "mail").await, [(0, 7)]);
 
         let bad = member.recv().await.unwrap();
         member.dead_letter(bad.offset, "invalid").await.unwrap();
-        assert_eq!(client.dead_letters("billing", Offset(0)).await.unwrap()[0].record, bad);
+        assert_eq!(client.dead_letters().list("billing", Offset(0)).await.unwrap()[0].record, bad);
 
-        assert!(matches!(client.trim(Offset(8)).await, Err(ConsumerError::Unprocessed(_))));
-        assert_eq!(client.trim_with(Offset(8), UnprocessedPolicy::Keep).await.unwrap().first, Offset(5));
-        let trim = client.trim_topic("orders", Offset(3), UnprocessedPolicy::Reject).await;
+        assert!(matches!(client.cluster().trim_log(Offset(8)).await, Err(ConsumerError::Unprocessed(_))));
+        assert_eq!(
+            client.cluster().trim_log_with(Offset(8), UnprocessedPolicy::Keep).await.unwrap().first,
+            Offset(5)
+        );
+        let trim = client.topics().trim("orders", Offset(3), UnprocessedPolicy::Reject).await;
         assert!(matches!(trim, Err(ConsumerError::Unprocessed(_))), "{trim:?}");
-        let delete = client.delete_topic("orders").await;
+        let delete = client.topics().delete("orders").await;
         assert!(matches!(delete, Err(CallError::Rejected(Rejection::TopicInUse { .. }))), "{delete:?}");
         member.leave().await.unwrap();
         let other = client.consumer("billing").topic("noise").change_filter().join().await;
         assert!(matches!(other, Err(ConsumerError::FilterMismatch(_))), "{other:?}");
 
-        client.trim_with(Offset(8), UnprocessedPolicy::Delete).await.unwrap();
+        client.cluster().trim_log_with(Offset(8), UnprocessedPolicy::Delete).await.unwrap();
         let late = client.consumer("billing").topic("orders").join().await;
         assert!(matches!(late, Err(ConsumerError::Trimmed { records: 1, .. })), "{late:?}");
     });
@@ -241,7 +249,7 @@ fn partitions_of_a_group_share_the_records_of_its_topic() {
             }
         }
         assert!(seen.into_iter().eq(0..6));
-        assert!(client.lags_of("g").await.unwrap().iter().all(|lag| lag.records == 0));
+        assert!(client.groups().lags_of("g").await.unwrap().iter().all(|lag| lag.records == 0));
     });
 }
 
@@ -259,7 +267,7 @@ fn only_the_holder_of_a_fence_changes_its_topic() {
             AppendError::Failed(NotAppliedError::Rejected(Rejection::FencingTokenRequired { .. }))
         );
         assert!(is_fenced, "{error:?}");
-        assert!(other.delete_topic("t").await.is_err());
-        assert!(holder.delete_topic("t").await.unwrap());
+        assert!(other.topics().delete("t").await.is_err());
+        assert!(holder.topics().delete("t").await.unwrap());
     });
 }

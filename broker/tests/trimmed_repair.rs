@@ -11,12 +11,13 @@ use sequor_wal::{BrokerIdentity, LogEnd, disk::mmap::MmapDisk, snapshot_install}
 use tokio::time::sleep;
 
 use crate::{
-    backups::finish,
+    backups::read_and_verify_backup,
     corruption_repair::{
-        assert_records, corrupt_record, data_dir, files, segment, start, wait_until_repaired, write,
+        append_records, assert_records, corrupt_record, data_dir, files_with_prefix, segment_path, start,
+        wait_until_repaired,
     },
     harness::run_with_timeout,
-    lost_segments::write_with_two,
+    lost_segments::append_with_one_broker_down,
 };
 
 /// Interval between two checks of the files.
@@ -28,42 +29,44 @@ async fn trim(cluster: &Cluster, before: u64) {
 }
 
 /// Damages the first segment of a stopped broker after its peers have deleted theirs, and checks that it rejoins.
-fn rejoins_after(damage: fn(&Cluster, BrokerId)) {
+fn assert_rejoins_after(damage: fn(&Cluster, BrokerId)) {
     run_with_timeout(async {
         let cluster = start().await;
-        write(&cluster, 0, 18).await;
+        append_records(&cluster, 0, 18).await;
         let [one, two, three] = cluster.brokers()[..] else { panic!("three brokers") };
         cluster.terminate(three).await.unwrap();
         trim(&cluster, 17).await;
-        while [one, two].into_iter().any(|id| segment(&cluster, id, 1).exists()) {
+        while [one, two].into_iter().any(|id| segment_path(&cluster, id, 1).exists()) {
             sleep(POLL_INTERVAL).await;
         }
         damage(&cluster, three);
         // One peer is sufficient, although the cluster has no leader.
         cluster.kill(one).await.unwrap();
         cluster.restart(three).await.unwrap();
-        write_with_two(&cluster, 18, 19).await;
+        append_with_one_broker_down(&cluster, 18, 19).await;
         assert_records(&cluster, 17, 19).await;
     });
 }
 
 #[test]
 fn broker_rejoins_with_a_corrupt_entry_that_its_peers_have_trimmed() {
-    rejoins_after(|cluster, id| {
-        corrupt_record(&segment(cluster, id, 1), 2);
+    assert_rejoins_after(|cluster, id| {
+        corrupt_record(&segment_path(cluster, id, 1), 2);
         // Without a checkpoint, startup reads the first segment.
-        files(cluster, id, "checkpoint-")[1..].iter().for_each(|file| fs::remove_file(file).unwrap());
+        files_with_prefix(cluster, id, "checkpoint-")[1..]
+            .iter()
+            .for_each(|file| fs::remove_file(file).unwrap());
     });
 }
 
 #[test]
 fn broker_rejoins_without_a_segment_that_its_peers_have_trimmed() {
-    rejoins_after(|cluster, id| fs::remove_file(segment(cluster, id, 1)).unwrap());
+    assert_rejoins_after(|cluster, id| fs::remove_file(segment_path(cluster, id, 1)).unwrap());
 }
 
 #[test]
 fn broker_rejoins_after_a_crash_with_a_discarded_log() {
-    rejoins_after(|cluster, id| {
+    assert_rejoins_after(|cluster, id| {
         let disk = MmapDisk::open(data_dir(cluster, id)).unwrap();
         let incarnation = BrokerIdentity::load(&disk).unwrap().incarnation.unwrap();
         snapshot_install::discard_log(&disk, LogEnd::read(&disk, incarnation).unwrap().unwrap()).unwrap();
@@ -79,10 +82,10 @@ fn single_broker_drops_a_corrupt_entry_that_it_no_longer_needs() {
             ..PartialConfig::default()
         };
         let cluster = Cluster::builder().brokers(1).settings(settings).start().await.unwrap();
-        write_with_two(&cluster, 0, 10).await;
+        append_with_one_broker_down(&cluster, 0, 10).await;
         trim(&cluster, 7).await;
-        write_with_two(&cluster, 10, 11).await;
-        corrupt_record(&segment(&cluster, BrokerId(1), 1), 1);
+        append_with_one_broker_down(&cluster, 10, 11).await;
+        corrupt_record(&segment_path(&cluster, BrokerId(1), 1), 1);
         wait_until_repaired(&cluster, BrokerId(1)).await;
         cluster.ready().await.unwrap();
         assert_records(&cluster, 7, 11).await;
@@ -93,12 +96,19 @@ fn single_broker_drops_a_corrupt_entry_that_it_no_longer_needs() {
 fn restarted_broker_keeps_what_a_running_backup_holds() {
     run_with_timeout(async {
         let cluster = Cluster::start(1).await.unwrap();
-        write_with_two(&cluster, 0, 40).await;
+        append_with_one_broker_down(&cluster, 0, 40).await;
         let client = Client::connect(&cluster.client_config()).await.unwrap();
-        let mut backup = client.backup().await.unwrap();
+        let mut backup = client.cluster().backup().await.unwrap();
         trim(&cluster, 40).await;
         let is_reclaiming = async || {
-            client.status(BrokerId(1), Duration::from_secs(30)).await.unwrap().health.retention.is_reclaiming
+            client
+                .cluster()
+                .status(BrokerId(1), Duration::from_secs(30))
+                .await
+                .unwrap()
+                .health
+                .retention
+                .is_reclaiming
         };
         while is_reclaiming().await {
             sleep(POLL_INTERVAL).await;
@@ -106,6 +116,6 @@ fn restarted_broker_keeps_what_a_running_backup_holds() {
         cluster.kill(BrokerId(1)).await.unwrap();
         cluster.restart(BrokerId(1)).await.unwrap();
         cluster.ready().await.unwrap();
-        finish(&mut backup).await.unwrap();
+        read_and_verify_backup(&mut backup).await.unwrap();
     });
 }

@@ -28,16 +28,16 @@ struct Observations {
     /// Offset and timestamp of each record, as a reader gets them.
     records: Vec<(Offset, i64)>,
     /// Number of sessions on each broker at the end.
-    sessions: Vec<usize>,
+    session_counts: Vec<usize>,
 }
 
 /// Runs one iteration of the leader. Returns the log time and the wall time of each entry that it proposes.
-fn proposed(cluster: &mut ManualCluster) -> Vec<(u64, u64)> {
+fn proposed_entry_times(cluster: &mut ManualCluster) -> Vec<(u64, u64)> {
     cluster.run_iteration(1);
     let to_second = cluster.messages.iter().filter(|(_, to, _)| *to == 2);
     let entries = to_second.flat_map(|(_, _, message)| message.raft.entries.iter());
     let envelopes = entries.filter(|entry| !entry.data.is_empty()).map(|entry| {
-        let effects = EntryEffectIter::open(entry.data.clone()).unwrap();
+        let effects = EntryEffectIter::from_entry_data(entry.data.clone()).unwrap();
         (effects.header.log_time_ms, effects.header.wall_ms)
     });
     envelopes.collect()
@@ -45,12 +45,12 @@ fn proposed(cluster: &mut ManualCluster) -> Vec<(u64, u64)> {
 
 /// Opens a session, uses it once for each set of clock readings in `wall_times_ms`, and then lets it expire. Returns
 /// the observations, and the wall times that were recorded in the log.
-fn run(wall_times_ms: &[[u64; 3]]) -> (Observations, Vec<u64>) {
+fn run_session_lifecycle(wall_times_ms: &[[u64; 3]]) -> (Observations, Vec<u64>) {
     let mut cluster = ManualCluster::with_leader();
     let (mut responses, mut entries) = (Vec::new(), Vec::new());
     let mut step = |cluster: &mut ManualCluster, request: Request| {
         cluster.send(request);
-        entries.extend(proposed(cluster));
+        entries.extend(proposed_entry_times(cluster));
         cluster.run_until_idle();
         responses.push(cluster.poll_response().unwrap().1);
         responses.last().unwrap().clone()
@@ -64,19 +64,19 @@ fn run(wall_times_ms: &[[u64; 3]]) -> (Observations, Vec<u64>) {
     });
     let Response::OpenSession(session) = step(&mut cluster, open) else { panic!("the session was rejected") };
     for (number, wall_ms) in (0..).zip(wall_times_ms) {
-        advance(&mut cluster, STEP_MS);
+        advance_ms(&mut cluster, STEP_MS);
         cluster.set_clocks(*wall_ms);
         let alive = step(&mut cluster, Request::KeepAlive(KeepAliveRequest { sessions: vec![session.id] }));
         assert_eq!(alive, Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![TTL_MS] }), "at {wall_ms:?}");
-        step(&mut cluster, append(session.id, number, "x"));
+        step(&mut cluster, append_request(session.id, number, "x"));
     }
-    advance(&mut cluster, TTL_MS * 2);
-    let late = step(&mut cluster, append(session.id, 1000, "x"));
+    advance_ms(&mut cluster, TTL_MS * 2);
+    let late = step(&mut cluster, append_request(session.id, 1000, "x"));
     assert_eq!(late, Response::Rejected(Rejection::SessionExpired), "no wall clock extends the session");
 
     let mut subscription = Subscription::new(Offset(0));
     let mut records = Vec::new();
-    while let Some(delivery) = cluster.core(1).deliver(&mut subscription, 1 << 20).unwrap() {
+    while let Some(delivery) = cluster.core(1).read_subscription(&mut subscription, 1 << 20).unwrap() {
         for placed in delivery.batches() {
             let placed = placed.unwrap();
             let batch = Batch::parse(placed.batch).unwrap();
@@ -87,13 +87,13 @@ fn run(wall_times_ms: &[[u64; 3]]) -> (Observations, Vec<u64>) {
             );
         }
     }
-    let sessions = (1..=3).map(|id| cluster.core(id).state().sessions().len()).collect();
+    let session_counts = (1..=3).map(|id| cluster.core(id).state().sessions().len()).collect();
     let (log_times_ms, wall_times): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
-    (Observations { responses, log_times_ms, records, sessions }, wall_times)
+    (Observations { responses, log_times_ms, records, session_counts }, wall_times)
 }
 
 /// Advances the monotonic clock by `ms`.
-fn advance(cluster: &mut ManualCluster, ms: u64) {
+fn advance_ms(cluster: &mut ManualCluster, ms: u64) {
     for _ in 0..ms * 1000 / TICK_US {
         cluster.now = cluster.now + TICK_US;
         let now = cluster.now;
@@ -103,7 +103,7 @@ fn advance(cluster: &mut ManualCluster, ms: u64) {
 }
 
 /// Returns the readings of a clock that never jumps.
-fn steady() -> Vec<u64> {
+fn steady_clock_readings() -> Vec<u64> {
     (0..6).map(|step| TODAY_MS + step * STEP_MS).collect()
 }
 
@@ -112,21 +112,28 @@ const JUMPING: [u64; 6] = [TODAY_MS, TODAY_MS - DAY_MS, TODAY_MS + 365 * DAY_MS,
 
 #[test]
 fn one_wrong_clock_changes_nothing() {
-    let expected = run(&steady().iter().map(|ms| [*ms; 3]).collect::<Vec<_>>());
+    let expected =
+        run_session_lifecycle(&steady_clock_readings().iter().map(|ms| [*ms; 3]).collect::<Vec<_>>());
     for wrong in 0..3 {
-        let clocks = steady().into_iter().zip(JUMPING).map(|(right_ms, set_ms)| {
+        let clocks = steady_clock_readings().into_iter().zip(JUMPING).map(|(right_ms, set_ms)| {
             let mut clocks = [right_ms; 3];
             clocks[wrong] = set_ms;
             clocks
         });
-        assert_eq!(run(&clocks.collect::<Vec<_>>()), expected, "the clock of broker {}", wrong + 1);
+        assert_eq!(
+            run_session_lifecycle(&clocks.collect::<Vec<_>>()),
+            expected,
+            "the clock of broker {}",
+            wrong + 1
+        );
     }
 }
 
 #[test]
 fn jumps_of_all_clocks_change_only_the_recorded_wall_times() {
-    let (expected, _) = run(&steady().iter().map(|ms| [*ms; 3]).collect::<Vec<_>>());
-    let (observed, mut written) = run(&JUMPING.map(|ms| [ms; 3]));
+    let (expected, _) =
+        run_session_lifecycle(&steady_clock_readings().iter().map(|ms| [*ms; 3]).collect::<Vec<_>>());
+    let (observed, mut written) = run_session_lifecycle(&JUMPING.map(|ms| [ms; 3]));
     assert_eq!(observed, expected);
     assert!(observed.log_times_ms.is_sorted(), "log time never decreases: {:?}", observed.log_times_ms);
     let passed = observed.log_times_ms.last().unwrap() - observed.log_times_ms[0];

@@ -6,7 +6,7 @@ use sequor_client::{Consumer, ConsumerError, Offset, Record, TailRecord};
 use sequor_sim::simulate;
 use tokio::time::timeout;
 
-fn part(value: &'static str) -> Record {
+fn non_final_txn_record(value: &'static str) -> Record {
     Record::new(value).with_header("txn", "more")
 }
 
@@ -24,7 +24,7 @@ fn incomplete_transaction_is_neither_delivered_nor_skipped() {
         let client = cluster.client().await.unwrap();
         let (bank, shop) =
             (client.producer("bank").open().await.unwrap(), client.producer("shop").open().await.unwrap());
-        bank.append_batch([Record::new("alone"), part("debit")]).await.unwrap();
+        bank.append_batch([Record::new("alone"), non_final_txn_record("debit")]).await.unwrap();
         let builder = client.consumer("g").whole_transactions();
         let mut member = builder.clone().join().await.unwrap();
         let batch = member.next_batch(10).await.unwrap();
@@ -48,7 +48,7 @@ fn nothing_splits_a_transaction() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
         let bank = client.producer("bank").open().await.unwrap();
-        bank.append_batch([part("debit"), Record::new("credit")]).await.unwrap();
+        bank.append_batch([non_final_txn_record("debit"), Record::new("credit")]).await.unwrap();
         let builder = client.consumer("g").whole_transactions();
         assert!(matches!(builder.clone().keys("a").join().await, Err(ConsumerError::PartialTransactions)));
         assert!(matches!(builder.clone().topic("a").join().await, Err(ConsumerError::PartialTransactions)));

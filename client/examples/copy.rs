@@ -42,7 +42,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         lock.token()
     );
     let other =
-        run(&database, &format!("{TABLES} SELECT cluster FROM copied WHERE cluster <> '{cluster}';"))?;
+        run_sql(&database, &format!("{TABLES} SELECT cluster FROM copied WHERE cluster <> '{cluster}';"))?;
     if !other.trim().is_empty() {
         return Err(format!(
             "the table has records of the cluster {}, not of {cluster}. After a restore, delete the rows from the \
@@ -51,7 +51,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         )
         .into());
     }
-    let next = run(&database, &format!("{fence} SELECT next FROM copied;"))?;
+    let next = run_sql(&database, &format!("{fence} SELECT next FROM copied;"))?;
 
     let mut tail = client.tail(Offset(next.trim().parse()?)).await?;
     loop {
@@ -62,13 +62,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
             rows += &format!("INSERT INTO records VALUES ({}, '{value}');\n", record.offset);
             next = record.offset.plus(1);
         }
-        run(&database, &format!("BEGIN; {fence}\n{rows} UPDATE copied SET next = {next}; COMMIT;"))?;
+        run_sql(&database, &format!("BEGIN; {fence}\n{rows} UPDATE copied SET next = {next}; COMMIT;"))?;
         println!("copied the records before offset {next}");
     }
 }
 
 /// Runs the program with this SQL on its standard input, and returns its output.
-fn run(program: &[String], sql: &str) -> Result<String, Box<dyn Error>> {
+fn run_sql(program: &[String], sql: &str) -> Result<String, Box<dyn Error>> {
     let (name, flags) = program.split_first().ok_or("no command was given to run the SQL")?;
     let mut child = Command::new(name).args(flags).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     child.stdin.take().ok_or("the command has no standard input")?.write_all(sql.as_bytes())?;

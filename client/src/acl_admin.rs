@@ -87,7 +87,21 @@ fn check_grant(client: &str, rules: &BTreeSet<&AclRule>) -> Result<(), AclError>
     Ok(())
 }
 
+/// Manages ACL rules and the audit log. Created by [`Client::acls`].
+#[derive(Clone, Copy, Debug)]
+pub struct Acls<'a> {
+    pub(crate) client: &'a Client,
+}
+
 impl Client {
+    /// Returns the handle that manages ACL rules and the audit log.
+    #[must_use]
+    pub fn acls(&self) -> Acls<'_> {
+        Acls { client: self }
+    }
+}
+
+impl Acls<'_> {
     /// Adds these rules to the ACL of a client, which is identified by the name in its certificate. A new quota
     /// replaces the existing quota on the same resource.
     ///
@@ -97,15 +111,15 @@ impl Client {
     /// - [`AclError::InvalidRule`], [`AclError::WildcardInKeyPrefix`] or [`AclError::ConflictingQuotas`] if a rule
     ///   would not take effect as it is written.
     /// - [`AclError::Kv`] if the caller is not an administrator, or if the write fails or has an unknown outcome.
-    pub async fn allow(&self, client: &str, rules: &[AclRule]) -> Result<(), AclError> {
+    pub async fn grant(self, client: &str, rules: &[AclRule]) -> Result<(), AclError> {
         // Deduplicate the rules, because a transaction may write each key only once.
         let rules = rules.iter().collect();
         check_grant(client, &rules)?;
         let ops = rules.into_iter().flat_map(|rule| {
-            let old = rule.replaced_keys(client).into_iter().map(Op::delete);
-            old.chain([Op::put(rule.key(client), "")])
+            let old = rule.replaced_quota_keys(client).into_iter().map(Op::delete);
+            old.chain([Op::put(rule.storage_key(client), "")])
         });
-        self.kv().transact(ops.fold(Transaction::new(), Transaction::then)).await?;
+        self.client.kv().transact(ops.fold(Transaction::new(), Transaction::then)).await?;
         Ok(())
     }
 
@@ -116,15 +130,15 @@ impl Client {
     /// - [`AclError::Administrator`] if `client` is the administrator.
     /// - [`AclError::NoSuchRule`] if the client does not have one of the rules.
     /// - [`AclError::Kv`] if the caller is not an administrator, or if the write fails or has an unknown outcome.
-    pub async fn disallow(&self, client: &str, rules: &[AclRule]) -> Result<(), AclError> {
+    pub async fn revoke(self, client: &str, rules: &[AclRule]) -> Result<(), AclError> {
         if client == ADMINISTRATOR {
             return Err(AclError::Administrator);
         }
         let revoke = rules.iter().fold(Transaction::new(), |revoke, rule| {
-            let key = KeyRange::one(rule.key(client));
+            let key = KeyRange::one(rule.storage_key(client));
             revoke.when(Compare::Version(key.clone(), CompareOp::Greater, 0)).then(Op::delete(key))
         });
-        let failed = self.kv().transact(revoke).await?.failed_compare;
+        let failed = self.client.kv().transact(revoke).await?.failed_compare;
         match failed.and_then(|failed| rules.get(failed.compare as usize)) {
             Some(rule) => Err(AclError::NoSuchRule { client: client.to_owned(), rule: rule.clone() }),
             None => Ok(()),
@@ -137,8 +151,8 @@ impl Client {
     ///
     /// Returns [`KvError::Read`] if the caller may not read the ACLs, or if the read times out, and
     /// [`KvError::Decode`] if an entry cannot be decoded.
-    pub async fn rules(&self) -> Result<BTreeMap<String, Vec<AclRule>>, KvError> {
-        let all = self.kv().all(RangeQuery::new(kinds::ACL_RULE.all()).keys_only()).await?;
+    pub async fn list(self) -> Result<BTreeMap<String, Vec<AclRule>>, KvError> {
+        let all = self.client.kv().all(RangeQuery::new(kinds::ACL_RULE.all()).keys_only()).await?;
         let mut rules = BTreeMap::<_, Vec<_>>::new();
         for item in &all.page.items {
             let (client, rule) =
@@ -156,9 +170,9 @@ impl Client {
     ///
     /// Returns [`KvError::Read`] if the caller may not read the audit log, or if the read times out, and
     /// [`KvError::Decode`] if an entry cannot be decoded.
-    pub async fn audit(&self, limit: u32) -> Result<Vec<AuditEntry>, KvError> {
+    pub async fn audit_log(self, limit: u32) -> Result<Vec<AuditEntry>, KvError> {
         let newest = RangeQuery::new(kinds::AUDIT_ENTRY.all()).descending().limit(limit);
-        let items = self.kv().all(newest).await?.page.items;
+        let items = self.client.kv().all(newest).await?.page.items;
         Ok(items.iter().rev().map(AuditEntry::decode).collect::<Result<_, _>>()?)
     }
 }

@@ -31,9 +31,8 @@ use crate::{
         io_driver,
     },
     protocol::{
-        self, BrokerId, Epoch, FenceScope, GetEndRequest, GetStatusRequest, GetStatusResponse,
-        ListProducersRequest, LogBounds, Member, Offset, ProducerId, ProducerPage, ReadConsistency, Request,
-        ResolveRequest, Response, RetireRequest, RetireResponse, Rpc, Sequence, SequenceOutcome, Token,
+        FenceScope, GetEndRequest, GetStatusRequest, LogBounds, Member, Offset, ReadConsistency, Request,
+        Response, Rpc, Token,
     },
 };
 
@@ -73,7 +72,7 @@ struct ClientInner {
     dropped_handles: mpsc::UnboundedSender<DroppedHandle>,
     health: watch::Receiver<ConnectionHealth>,
     /// One permit per open watch or tail.
-    subscriptions: Arc<Semaphore>,
+    subscription_permits: Arc<Semaphore>,
     /// Number of dropped leases and backup holds whose revocation is still pending.
     pending_revokes: watch::Sender<usize>,
     lease_renewer: LeaseRenewer,
@@ -81,7 +80,7 @@ struct ClientInner {
     /// At most one value of each type: see [`Client::extension_state`].
     extension_states: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
     /// The last result of [`Client::time_ms`], and the time since it was received.
-    last_time: Mutex<Option<(i64, Stopwatch)>>,
+    cached_cluster_time: Mutex<Option<(i64, Stopwatch)>>,
     /// The highest fencing token that this client has held.
     newest_token: AtomicU64,
 }
@@ -98,32 +97,32 @@ impl Client {
     /// [`ConnectError::NotListening`] if nothing listens at the addresses, and [`ConnectError::Unreachable`] after the
     /// request timeout.
     pub async fn connect(config: &Config) -> Result<Self, ConnectError> {
-        let config = config.clone().clamped();
+        let config = config.clone().with_clamped_limits();
         if config.brokers.is_empty() {
             return Err(ConnectError::NoBroker);
         }
         if !Config::REQUEST_TIMEOUT_RANGE.contains(&config.request_timeout) {
             return Err(ConnectError::InvalidTimeout(config.request_timeout));
         }
-        let network = network(&config)?;
+        let network = create_transport(&config)?;
         let (commands, command_queue) = mpsc::channel(COMMANDS_MAX);
         let (released, released_queue) = mpsc::unbounded_channel();
         let (health_tx, health) = watch::channel(ConnectionHealth::default());
         let (pending_revokes, _) = watch::channel(0);
-        io_driver::start(&config, network, command_queue, released_queue, health_tx);
+        io_driver::spawn_driver(&config, network, command_queue, released_queue, health_tx);
         let (keep_alive, newest_token) = Default::default();
-        let subscriptions = Arc::new(Semaphore::new(config.subscriptions));
+        let subscription_permits = Arc::new(Semaphore::new(config.subscriptions));
         let shared = ClientInner {
             config,
             commands,
             dropped_handles: released,
             health,
-            subscriptions,
+            subscription_permits,
             pending_revokes,
             lease_renewer: keep_alive,
             shared_leases: SharedLeases::default(),
             extension_states: Mutex::default(),
-            last_time: Mutex::default(),
+            cached_cluster_time: Mutex::default(),
             newest_token,
         };
         let client = Self { shared: Arc::new(shared) };
@@ -135,7 +134,7 @@ impl Client {
         let (config, mut health) = (&self.shared.config, self.shared.health.clone());
         let started = Instant::now();
         let is_decided = |health: &ConnectionHealth| {
-            health.connected
+            health.has_ever_connected
                 || match health.failure_kind(&config.brokers) {
                     ConnectFailureKind::Transient | ConnectFailureKind::NoResponse => false,
                     ConnectFailureKind::Unreachable => started.elapsed() >= config.unreachable_timeout,
@@ -144,24 +143,24 @@ impl Client {
         };
         let decided = matches!(timeout(config.request_timeout, health.wait_for(is_decided)).await, Ok(Ok(_)));
         let health = self.shared.health.borrow();
-        if health.connected {
+        if health.has_ever_connected {
             return Ok(());
         }
         let address = |member: &Member| format!("broker {} at {}", member.id, member.address);
         let tried = config.brokers.iter().map(address).collect::<Vec<_>>().join(", ");
-        Err(match health.link_error().filter(|_| decided) {
+        Err(match health.most_serious_link_error().filter(|_| decided) {
             Some(source) if source.failure_kind() == ConnectFailureKind::Permanent => {
                 ConnectError::Rejected(source)
             }
             Some(source) => ConnectError::NotListening { tried, source },
             None => {
                 let seconds = started.elapsed().as_secs_f64();
-                ConnectError::Unreachable { seconds, tried, source: health.link_error() }
+                ConnectError::Unreachable { seconds, tried, source: health.most_serious_link_error() }
             }
         })
     }
 
-    /// Sends a request to the leader. The request types are in [`protocol::ops`]. The client retries until the leader
+    /// Sends a request to the leader. The request types are in `protocol::ops`. The client retries until the leader
     /// responds or the request timeout expires.
     ///
     /// ```no_run
@@ -189,7 +188,7 @@ impl Client {
     /// # Errors
     ///
     /// Fails like [`Client::call`]. In addition, the request is rejected with
-    /// [`TooLarge`](protocol::Rejection::TooLarge) if there are more than [`TOKENS_MAX`](protocol::limits::TOKENS_MAX)
+    /// [`TooLarge`](crate::protocol::Rejection::TooLarge) if there are more than [`TOKENS_MAX`](crate::protocol::limits::TOKENS_MAX)
     /// tokens in total.
     #[doc(hidden)]
     pub async fn call_with_tokens<O: Rpc>(
@@ -241,7 +240,7 @@ impl Client {
         Box::pin(async move {
             let deadline = Instant::now() + timeout.min(*Config::REQUEST_TIMEOUT_RANGE.end());
             let command = |reply| DriverCommand::Call { request, target, tokens, deadline, reply };
-            self.command(command).await.unwrap_or(Err(CallError::Closed))
+            self.send_command(command).await.unwrap_or(Err(CallError::Closed))
         })
     }
 
@@ -275,94 +274,6 @@ impl Client {
     /// other errors.
     pub async fn offset_at(&self, time_ms: i64) -> Result<Offset, CallError> {
         self.offset_at_in(None, time_ms).await
-    }
-
-    /// Returns the state of a producer without fencing it, or `None` if the name does not exist.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`CallError::Rejected`] if the name is invalid or the ACL does not allow the lookup. See
-    /// [`CallError`] for the other errors.
-    pub async fn lookup(&self, name: impl Into<String>) -> Result<Option<protocol::ProducerInfo>, CallError> {
-        let name = name.into();
-        Ok(self.call(ListProducersRequest { from: name.clone(), limit: 1 }).await?.named(&name))
-    }
-
-    /// Returns a page of the producers, sorted by name and starting at `from` (inclusive). The page has at most `limit`
-    /// producers, fewer if they do not fit in one response, and the first name of the next page.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`CallError::Rejected`] if `from` is invalid or the ACL does not allow the listing. See [`CallError`]
-    /// for the other errors.
-    pub async fn producers(&self, from: impl Into<String>, limit: u32) -> Result<ProducerPage, CallError> {
-        self.call(ListProducersRequest { from: from.into(), limit }).await
-    }
-
-    /// Looks up the outcome of a producer's sequence number. If it is unwritten and `abort` is set, this aborts it and
-    /// all earlier unwritten sequence numbers, so that they can never be written. Aborting requires the producer's
-    /// current epoch.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`CallError::Rejected`] if the producer does not exist, or if an abort has a stale epoch. Only an abort
-    /// can return [`CallError::Unknown`]. See [`CallError`] for the other errors.
-    pub async fn resolve(
-        &self,
-        producer: ProducerId,
-        epoch: Epoch,
-        sequence: Sequence,
-        abort: bool,
-    ) -> Result<SequenceOutcome, CallError> {
-        self.call(ResolveRequest { producer, epoch, sequence, abort }).await
-    }
-
-    /// Closes a producer name permanently, so that it can neither be written to nor opened again. The name stays in the
-    /// producer table. `epoch` must be the current epoch. The call is idempotent.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`CallError::Rejected`] if the producer does not exist or `epoch` is stale. See [`CallError`] for the
-    /// other errors.
-    pub async fn retire(&self, producer: ProducerId, epoch: Epoch) -> Result<RetireResponse, CallError> {
-        self.call(RetireRequest { producer, epoch, delete: false }).await
-    }
-
-    /// Deletes a producer name from the producer table. Its records stay, and the producer accepts no more writes.
-    /// Opening the name later creates a new producer, whose records are not deduplicated against the old ones. Returns
-    /// `false` if the name does not exist.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`CallError::Rejected`] with [`ProducerInUse`](protocol::Rejection::ProducerInUse) while a consumer
-    /// group needs the name. See [`CallError`] for the other errors.
-    pub async fn delete_producer(&self, name: &str) -> Result<bool, CallError> {
-        let Some(known) = self.lookup(name).await? else { return Ok(false) };
-        self.call(RetireRequest { producer: known.id, epoch: known.epoch, delete: true }).await?;
-        Ok(true)
-    }
-
-    /// Returns the status that a single broker reports about itself, without a quorum: its Raft state, readiness, disk
-    /// space, certificate expiry and version. Two reports give [rates](GetStatusResponse::rates_since).
-    ///
-    /// # Errors
-    ///
-    /// Returns [`CallError::TimedOut`] if the broker does not respond within `timeout`, and [`CallError::NoSuchBroker`]
-    /// if the client does not know the broker.
-    #[doc(hidden)]
-    pub async fn status(&self, broker: BrokerId, timeout: Duration) -> Result<GetStatusResponse, CallError> {
-        self.call_with_timeout(GetStatusRequest, TargetBroker::Broker(broker), timeout)
-            .await
-            .map(|report| *report)
-    }
-
-    /// Returns the brokers that this client knows, from its configuration and from discovery.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`CallError::Closed`] if the client is closed.
-    pub async fn brokers(&self) -> Result<Vec<Member>, CallError> {
-        self.command(DriverCommand::Brokers).await.ok_or(CallError::Closed)
     }
 
     /// Returns a channel that reports the health of the connection to the cluster: the current leader, and why requests
@@ -399,7 +310,7 @@ impl Client {
     #[doc(alias = "shutdown")]
     pub async fn close(self) -> Result<(), AppendError> {
         // If the client is already closed, the first call has reported the outcome.
-        let flushed = self.command(DriverCommand::CloseProducers).await.unwrap_or(Ok(()));
+        let flushed = self.send_command(DriverCommand::CloseProducers).await.unwrap_or(Ok(()));
         self.close_without_flush().await;
         flushed
     }
@@ -417,7 +328,7 @@ impl Client {
         if timeout(REVOKE_TIMEOUT, all_revoked).await.is_err() {
             self.lease_renewer().revoke_all(&self);
         }
-        let _closed_before = self.command(DriverCommand::Close).await;
+        let _closed_before = self.send_command(DriverCommand::Close).await;
     }
 
     /// Returns the cluster time in milliseconds since the Unix epoch. A single wrong clock, on a broker or on this
@@ -429,7 +340,7 @@ impl Client {
     /// other errors.
     pub async fn time_ms(&self) -> Result<i64, CallError> {
         let now_ms = self.call(GetStatusRequest).await?.health.clock.now_ms;
-        *self.last_time() = Some((now_ms, Stopwatch::start(self.config())));
+        *self.cached_cluster_time() = Some((now_ms, Stopwatch::start(self.config())));
         Ok(now_ms)
     }
 
@@ -440,15 +351,15 @@ impl Client {
     ///
     /// Fails under the same conditions as [`Client::time_ms`].
     pub async fn estimated_time_ms(&self) -> Result<i64, CallError> {
-        let last = self.last_time().map(|(now_ms, received)| (now_ms, received.elapsed()));
+        let last = self.cached_cluster_time().map(|(now_ms, received)| (now_ms, received.elapsed()));
         match last.filter(|(_, age)| *age < Duration::from_secs(1)) {
             Some((now_ms, age)) => Ok(now_ms + i64::from(age.subsec_millis())),
             None => self.time_ms().await,
         }
     }
 
-    fn last_time(&self) -> MutexGuard<'_, Option<(i64, Stopwatch)>> {
-        self.shared.last_time.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cached_cluster_time(&self) -> MutexGuard<'_, Option<(i64, Stopwatch)>> {
+        self.shared.cached_cluster_time.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns this machine's wall-clock time in milliseconds since the Unix epoch, for record timestamps. In a
@@ -465,7 +376,7 @@ impl Client {
     }
 
     /// Waits for a slot in the driver's command queue. Returns `None` if the driver has stopped.
-    pub(crate) async fn reserve(&self) -> Option<mpsc::Permit<'_, DriverCommand>> {
+    pub(crate) async fn reserve_command_slot(&self) -> Option<mpsc::Permit<'_, DriverCommand>> {
         self.shared.commands.reserve().await.ok()
     }
 
@@ -475,24 +386,24 @@ impl Client {
     }
 
     /// Reserves a slot in the driver's command queue, if one is free.
-    pub(crate) fn try_reserve(&self) -> Option<mpsc::Permit<'_, DriverCommand>> {
+    pub(crate) fn try_reserve_command_slot(&self) -> Option<mpsc::Permit<'_, DriverCommand>> {
         self.shared.commands.try_reserve().ok()
     }
 
     /// Sends a command to the driver and waits for the reply.
-    pub(crate) async fn command<T>(
+    pub(crate) async fn send_command<T>(
         &self,
         command: impl FnOnce(oneshot::Sender<T>) -> DriverCommand,
     ) -> Option<T> {
         let (reply, response) = oneshot::channel();
-        self.reserve().await?.send(command(reply));
+        self.reserve_command_slot().await?.send(command(reply));
         response.await.ok()
     }
 
     /// Reserves a stream for a watch or tail. The client enforces the limit itself, because at the broker's stream
     /// limit QUIC would block instead of failing.
     pub(crate) fn reserve_subscription(&self) -> Result<OwnedSemaphorePermit, TooManySubscriptions> {
-        let permit = Arc::clone(&self.shared.subscriptions).try_acquire_owned();
+        let permit = Arc::clone(&self.shared.subscription_permits).try_acquire_owned();
         permit.map_err(|_| TooManySubscriptions { limit: self.shared.config.subscriptions })
     }
 
@@ -540,8 +451,8 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`CallError::Closed`] if the client is closed. The token is rejected with
-    /// [`TooLarge`](protocol::Rejection::TooLarge) if the client already has
-    /// [`UNSCOPED_TOKENS_MAX`](protocol::limits::UNSCOPED_TOKENS_MAX) such tokens, which stay in use. For more tokens,
+    /// [`TooLarge`](crate::protocol::Rejection::TooLarge) if the client already has
+    /// [`UNSCOPED_TOKENS_MAX`](crate::protocol::limits::UNSCOPED_TOKENS_MAX) such tokens, which stay in use. For more tokens,
     /// use [`Client::call_with_tokens`] or another client.
     pub async fn add_fencing_token(&self, token: Token) -> Result<(), CallError> {
         self.add_scoped_token(token, Vec::new()).await
@@ -555,7 +466,7 @@ impl Client {
         scopes: Vec<FenceScope>,
     ) -> Result<(), CallError> {
         self.shared.newest_token.fetch_max(token.0, Ordering::Relaxed);
-        let added = self.command(|reply| DriverCommand::AddToken { token, scopes, reply }).await;
+        let added = self.send_command(|reply| DriverCommand::AddToken { token, scopes, reply }).await;
         added.ok_or(CallError::Closed)?.map_err(CallError::Rejected)
     }
 
@@ -566,11 +477,11 @@ impl Client {
 
     /// Stops sending a fencing token.
     pub(crate) fn remove_token(&self, token: Token) {
-        self.release(DroppedHandle::Token(token));
+        self.notify_handle_dropped(DroppedHandle::Token(token));
     }
 
     /// Notifies the driver that a handle was dropped.
-    pub(crate) fn release(&self, released: DroppedHandle) {
+    pub(crate) fn notify_handle_dropped(&self, released: DroppedHandle) {
         // If the driver has stopped, there is nothing to release.
         let _gone = self.shared.dropped_handles.send(released);
     }
@@ -580,7 +491,7 @@ fn typed_response<O: Rpc>(response: Response) -> O::Response {
     O::from_response(response).expect("the core has checked that the response matches the request")
 }
 
-fn network(config: &Config) -> Result<ClientTransport, ConnectError> {
+fn create_transport(config: &Config) -> Result<ClientTransport, ConnectError> {
     #[cfg(feature = "test-transport")]
     if let Some(transport) = &config.test_transport {
         return Ok(ClientTransport::Simulated(Arc::clone(transport)));

@@ -171,13 +171,13 @@ impl Config {
     /// Returns the address of the bootstrap brokers if they all have the same one, which may be a load balancer or a
     /// port-forward.
     #[must_use]
-    pub fn sole_address(&self) -> Option<&str> {
+    pub fn sole_bootstrap_address(&self) -> Option<&str> {
         let (first, others) = self.brokers.split_first()?;
         others.iter().all(|other| other.address == first.address).then_some(&first.address)
     }
 
     /// Returns a new random number, such as the seed of a client. A simulated cluster makes it deterministic.
-    pub(crate) fn seed(&self) -> u64 {
+    pub(crate) fn random_seed(&self) -> u64 {
         #[cfg(feature = "test-transport")]
         if let Some(transport) = &self.test_transport {
             return transport.seed();
@@ -198,7 +198,7 @@ impl Config {
     }
 
     /// Returns whether a test transport provides virtual time.
-    pub(crate) fn is_virtual(&self) -> bool {
+    pub(crate) fn uses_virtual_time(&self) -> bool {
         #[cfg(feature = "test-transport")]
         return self.test_transport.is_some();
         #[cfg(not(feature = "test-transport"))]
@@ -216,7 +216,7 @@ impl Config {
     }
 
     /// Clamps each limit to its valid range.
-    pub(crate) fn clamped(mut self) -> Self {
+    pub(crate) fn with_clamped_limits(mut self) -> Self {
         self.in_flight_batches = self.in_flight_batches.clamp(1, IN_FLIGHT_BATCHES_MAX);
         self.in_flight_bytes = self.in_flight_bytes.clamp(BATCH_BYTES_MAX, 1 << 30);
         self.subscriptions = self.subscriptions.min(SUBSCRIPTIONS_MAX);

@@ -42,7 +42,7 @@ impl Config {
     /// file in the working directory belongs to another user.
     pub fn locate(explicit: Option<&Path>) -> Result<PathBuf, ContextFileError> {
         let user = etcetera::choose_base_strategy().ok().map(|strategy| strategy.config_dir());
-        let path = look_up(explicit, user.as_deref(), &|path| path.is_file())?;
+        let path = find_context_file(explicit, user.as_deref(), &|path| path.is_file())?;
         #[cfg(unix)]
         if explicit.is_none() && path == Path::new(Self::DEV) {
             let owner = path.metadata().map_or(0, |file| std::os::unix::fs::MetadataExt::uid(&file));
@@ -60,7 +60,7 @@ fn is_foreign_owner(owner: u32, own: u32) -> bool {
     ![0, own].contains(&owner)
 }
 
-fn look_up(
+fn find_context_file(
     explicit: Option<&Path>,
     config_dir: Option<&Path>,
     exists: &dyn Fn(&Path) -> bool,
@@ -78,8 +78,8 @@ mod tests {
     use super::*;
 
     /// Searches a fake file system that contains only the files in `existing`.
-    fn find_in(explicit: Option<&str>, existing: &[&str]) -> Result<PathBuf, String> {
-        look_up(explicit.map(Path::new), Some(Path::new("/home/u/.config")), &|path| {
+    fn find_in_fake_files(explicit: Option<&str>, existing: &[&str]) -> Result<PathBuf, String> {
+        find_context_file(explicit.map(Path::new), Some(Path::new("/home/u/.config")), &|path| {
             existing.iter().any(|file| Path::new(file) == path)
         })
         .map_err(|error| error.to_string())
@@ -88,10 +88,10 @@ mod tests {
     #[test]
     fn explicit_path_takes_precedence_and_must_exist() {
         let all = ["a.toml", "./sequor-dev/context.toml", "/home/u/.config/sequor/context.toml"];
-        assert_eq!(find_in(Some("a.toml"), &all), Ok("a.toml".into()));
-        assert_eq!(find_in(None, &all), Ok("./sequor-dev/context.toml".into()));
-        assert_eq!(find_in(None, &all[2..]), Ok("/home/u/.config/sequor/context.toml".into()));
-        let missing = find_in(Some("b.toml"), &all).unwrap_err();
+        assert_eq!(find_in_fake_files(Some("a.toml"), &all), Ok("a.toml".into()));
+        assert_eq!(find_in_fake_files(None, &all), Ok("./sequor-dev/context.toml".into()));
+        assert_eq!(find_in_fake_files(None, &all[2..]), Ok("/home/u/.config/sequor/context.toml".into()));
+        let missing = find_in_fake_files(Some("b.toml"), &all).unwrap_err();
         assert!(
             missing.contains("the context file b.toml from `--context` or SEQUOR_CONTEXT does not exist"),
             "{missing}"
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn not_found_error_lists_the_searched_paths() {
-        let message = find_in(None, &[]).unwrap_err();
+        let message = find_in_fake_files(None, &[]).unwrap_err();
         for expected in [
             "--context",
             "SEQUOR_CONTEXT",

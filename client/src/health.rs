@@ -26,7 +26,7 @@ pub struct ConnectionHealth {
     /// The last connection error of each disconnected broker.
     pub(crate) link_errors: BTreeMap<BrokerId, Arc<BrokerConnectionError>>,
     /// Whether any broker has ever completed a handshake.
-    pub(crate) connected: bool,
+    pub(crate) has_ever_connected: bool,
     /// The client's counters. Changes to them do not notify the watchers.
     pub(crate) stats: crate::ClientStats,
     /// The round-trip time to the most distant broker. Changes to it do not notify the watchers.
@@ -42,7 +42,7 @@ impl ConnectionHealth {
 
     /// Returns the most serious connection error of the disconnected brokers.
     #[must_use]
-    pub fn link_error(&self) -> Option<Arc<BrokerConnectionError>> {
+    pub fn most_serious_link_error(&self) -> Option<Arc<BrokerConnectionError>> {
         self.link_errors.values().max_by_key(|error| error.failure_kind()).cloned()
     }
 
@@ -75,7 +75,9 @@ impl ConnectionHealth {
     /// Updates the temporary rejection from a response. Returns whether it changed.
     pub(crate) fn on_response(&mut self, response: &Response) -> bool {
         let rejection = match response {
-            Response::Rejected(rejection) if rejection.class() == RetryClass::Backoff => Some(rejection),
+            Response::Rejected(rejection) if rejection.retry_class() == RetryClass::Backoff => {
+                Some(rejection)
+            }
             // These responses say nothing about the leader's health, because it sends them even when it cannot serve
             // requests. Keep the current rejection.
             Response::Rejected(_)

@@ -76,6 +76,8 @@ pub mod stored;
 #[cfg(feature = "driver")]
 mod acl_admin;
 #[cfg(feature = "driver")]
+mod cluster_admin;
+#[cfg(feature = "driver")]
 mod config;
 #[cfg(feature = "driver")]
 mod context_file;
@@ -104,25 +106,28 @@ pub use sequor_transport::address::Address;
 #[doc(inline)]
 pub use self::protocol::{
     Acks, AclRule, AuditEntry, BatchMetadata, BrokerId, ClusterId, Compare, CompareOp, CompressionCodec,
-    ConsumerGroupState, Epoch, FailedCompare, FenceScope, FenceStatus, GroupLag, HashPartition,
+    ConsumerGroupState, Epoch, FailedCompare, FenceScope, FenceStatus, GroupLag, HashPartition, Instance,
     InvalidRequestPart, KeyChange, KeyPage, KeyRange, KeyValue, LeaseId, LimitedResourceKind, LogBounds,
-    Member, MembershipError, NamePattern, Offset, Op, OpResult, ParseAclRuleError, ProcessedRecordCounts,
-    ProducerId, ProducerInfo, ProducerPage, ProtocolFeature, QuotaKind, RangeQuery, RangeResult,
-    ReadConsistency, RecordFilter, Rejection, Revision, Sequence, SequenceOutcome, Timeline, Token,
-    TopicAccess, TopicErasure, TopicError, TopicId, TopicInfo, TopicRetention, TransactionResult, WatchQuery,
+    Member, MembershipError, NamePattern, Offset, OffsetSpan, Op, OpResult, ParseAclRuleError,
+    ProcessedRecordCounts, ProducerId, ProducerInfo, ProducerPage, ProtocolFeature, QuotaKind, RangeQuery,
+    RangeResult, ReadConsistency, RecordFilter, Rejection, Revision, SegmentResourceKind, Sequence,
+    SequenceOutcome, Timeline, Token, TopicAccess, TopicErasure, TopicError, TopicId, TopicInfo,
+    TopicRetention, TransactionResult, WatchQuery,
     batch::{BatchPushError, Header, Record, RecordRef},
 };
 #[cfg(feature = "driver")]
 pub use self::{
-    acl_admin::AclError,
+    acl_admin::{AclError, Acls},
     client::Client,
+    cluster_admin::ClusterAdmin,
     config::{Config, CongestionControl, ContextFile, ContextFileBroker, ContextFileError, TlsFiles},
     error::{AppendError, CallError, ConnectError, OpenProducerError, TailError, TooManySubscriptions},
     groups::{
         consumer::Consumer,
         consumer_builder::ConsumerBuilder,
-        dead_letter::DeadLetter,
+        dead_letter::{DeadLetter, DeadLetters},
         error::ConsumerError,
+        group::Groups,
         partitions::PartitionedConsumer,
         trim::{TrimResult, UnprocessedPolicy, UnprocessedRecords},
     },
@@ -136,9 +141,11 @@ pub use self::{
         watch::{WatchEvent, Watcher},
     },
     locks::{
+        fence::Fences,
         holder_watcher::HolderWatcher,
-        lease::{Lease, LeaseValidity},
+        lease::{Lease, LeaseValidity, Leases},
         lock::{Lock, LockBuilder, LockError, LockQueueEntry},
+        lock_admin::Locks,
         lock_watcher::{LockChange, LockChangeKind, LockChangeWatcher},
         shared_lease::SharedLeaseLock,
         stale_holder_reports::StaleLockHolder,
@@ -151,11 +158,13 @@ pub use self::{
         append_result::{AppendAck, LostRecordRange},
         elected_producer::{ElectedProducer, ElectedProducerBuilder, ElectionError},
         producer::{AckFuture, Producer},
+        producer_admin::Producers,
         producer_builder::ProducerBuilder,
         resume_verifier::{BatchMismatch, ResumeVerifier},
         tail::Tail,
         tail_batch::TailBatch,
         tail_record::{RecordTopic, TailRecord},
+        topics::Topics,
     },
     stats::ClientStats,
     write_outcome::WriteOutcome,

@@ -28,7 +28,7 @@ impl WriteOutcome {
     }
 
     /// Returns the outcome of a whole multi-part write, given that `self` is the outcome of a part after the first.
-    fn as_later_part(self) -> Self {
+    fn after_earlier_parts_written(self) -> Self {
         if self.is_unknown() { self } else { Self::Partly }
     }
 }
@@ -47,7 +47,7 @@ impl AppendError {
             | Self::Failed(_)
             | Self::TimedOut { .. } => WriteOutcome::NotDone,
             Self::AlreadyCommitted { .. } => WriteOutcome::Done,
-            Self::PartlyWritten { source, .. } => source.outcome().as_later_part(),
+            Self::PartlyWritten { source, .. } => source.outcome().after_earlier_parts_written(),
             Self::Unknown { .. } | Self::Closed => WriteOutcome::Unknown,
         }
     }
@@ -159,7 +159,7 @@ impl AppendOnceError {
             | Self::TooFewRecords { .. }
             | Self::Changed { .. }
             | Self::Aborted { .. } => WriteOutcome::NotDone,
-            Self::Append(error) => error.outcome().as_later_part(),
+            Self::Append(error) => error.outcome().after_earlier_parts_written(),
         }
     }
 }

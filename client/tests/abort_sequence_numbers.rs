@@ -22,60 +22,60 @@ const PRODUCER: ProducerId = ProducerId(9);
 
 /// A client core with one producer, and one simulated broker.
 struct Harness {
-    session: ClientCore,
+    core: ClientCore,
     now: MonotonicInstant,
-    key: LocalProducerId,
+    producer: LocalProducerId,
 }
 
 impl Harness {
     /// Opens a producer whose next sequence number is 10.
-    fn open(numbers: SequenceMode, from: Option<Sequence>) -> Self {
+    fn with_open_producer(numbers: SequenceMode, first_sequence: Option<Sequence>) -> Self {
         let member = Member { id: BROKER, address: "broker:7400".into() };
-        let mut session = ClientCore::new(Config::new(CLUSTER, vec![member]), 1, MonotonicInstant(0));
-        let key = session.open_producer(
+        let mut core = ClientCore::new(Config::new(CLUSTER, vec![member]), 1, MonotonicInstant(0));
+        let producer = core.open_producer(
             MonotonicInstant(0),
             "name",
-            ProducerOptions { from, sequence_mode: numbers, ..ProducerOptions::default() },
+            ProducerOptions { first_sequence, sequence_mode: numbers, ..ProducerOptions::default() },
             MonotonicInstant(30_000_000),
         );
-        let mut harness = Self { session, now: MonotonicInstant(1), key };
+        let mut harness = Self { core, now: MonotonicInstant(1), producer };
         harness.connect();
-        let (id, request) = harness.request();
+        let (id, request) = harness.next_request();
         assert!(matches!(request, Request::ListProducers(_)));
         harness.respond(
             id,
-            Response::ListProducers(ProducerPage { producers: vec![state([0; 16])], next: None }),
+            Response::ListProducers(ProducerPage { producers: vec![producer_info([0; 16])], next: None }),
         );
-        let (id, Request::OpenProducer(open)) = harness.request() else {
+        let (id, Request::OpenProducer(open)) = harness.next_request() else {
             panic!("expected an open request after the lookup")
         };
-        harness.respond(id, Response::OpenProducer(state(open.instance.0)));
-        while harness.event().is_some_and(|event| !matches!(event, ClientCoreEvent::Opened { .. })) {}
+        harness.respond(id, Response::OpenProducer(producer_info(open.instance.0)));
+        while harness.next_event().is_some_and(|event| !matches!(event, ClientCoreEvent::Opened { .. })) {}
         harness
     }
 
     fn connect(&mut self) {
-        while !matches!(self.session.poll_transmit(), Some(IoAction::Connect { .. })) {
+        while !matches!(self.core.poll_transmit(), Some(IoAction::Connect { .. })) {
             self.advance_time(Duration::from_millis(5));
         }
-        self.session.handle_connected(self.now, BROKER, &hello(BROKER, Some(BROKER), Vec::new()));
+        self.core.handle_connected(self.now, BROKER, &hello(BROKER, Some(BROKER), Vec::new()));
     }
 
     fn advance_time(&mut self, time: Duration) {
         self.now = self.now.after(time);
-        self.session.handle_timeout(self.now);
+        self.core.handle_timeout(self.now);
     }
 
     fn append(&mut self, values: &[&str], timeout: Duration) -> Result<Sequence, EnqueueError> {
         let mut batch = BatchBuilder::new();
         values.iter().for_each(|value| batch.push_value(None, value.as_bytes(), 5).unwrap());
-        self.session.append(self.now, self.key, batch, self.now.after(timeout))
+        self.core.append(self.now, self.producer, batch, self.now.after(timeout))
     }
 
     /// Returns the next request that is not a probe, within one second of simulated time.
-    fn request(&mut self) -> (RequestId, Request) {
+    fn next_request(&mut self) -> (RequestId, Request) {
         for _ in 0..200 {
-            match self.session.poll_transmit() {
+            match self.core.poll_transmit() {
                 Some(IoAction::Request { request: Request::GetStatus(_), .. }) => {}
                 Some(IoAction::Request { id, request, .. }) => return (id, request),
                 Some(other) => panic!("not a request: {other:?}"),
@@ -85,14 +85,14 @@ impl Harness {
         panic!("no request within a second");
     }
 
-    fn batch(&mut self) -> (RequestId, Batch) {
-        let (id, request) = self.request();
+    fn next_batch(&mut self) -> (RequestId, Batch) {
+        let (id, request) = self.next_request();
         let Request::Append(append) = request else { panic!("not an append: {request:?}") };
         (id, Batch::parse(append.batch).unwrap())
     }
 
     fn expect_abort(&mut self) -> (RequestId, Sequence) {
-        let (id, request) = self.request();
+        let (id, request) = self.next_request();
         let Request::Resolve(ResolveRequest { producer: PRODUCER, epoch: Epoch(4), sequence, abort: true }) =
             request
         else {
@@ -102,23 +102,23 @@ impl Harness {
     }
 
     fn respond(&mut self, id: RequestId, response: Response) {
-        self.session.handle_response(self.now, BROKER, id, response);
+        self.core.handle_response(self.now, BROKER, id, response);
     }
 
     fn reject(&mut self, id: RequestId, rejection: Rejection) {
         self.respond(id, Response::Rejected(rejection));
     }
 
-    fn event(&mut self) -> Option<ClientCoreEvent> {
-        self.session.poll_event()
+    fn next_event(&mut self) -> Option<ClientCoreEvent> {
+        self.core.poll_event()
     }
 
     /// Ignores all requests until a batch has reached its deadline, and returns its outcome.
     fn outcome_without_responses(&mut self) -> (u64, u32, BatchOutcome) {
         let deadline = self.now.after(TIMEOUT);
         while self.now < deadline {
-            assert_eq!(self.event(), None);
-            while self.session.poll_transmit().is_some() {}
+            assert_eq!(self.next_event(), None);
+            while self.core.poll_transmit().is_some() {}
             self.advance_time(Duration::from_millis(5));
         }
         self.next_outcome().expect("a batch ends at its deadline")
@@ -127,7 +127,7 @@ impl Harness {
     /// Returns the next event, which must be the outcome of a batch: its first sequence number, its record count and
     /// the outcome.
     fn next_outcome(&mut self) -> Option<(u64, u32, BatchOutcome)> {
-        match self.event()? {
+        match self.next_event()? {
             ClientCoreEvent::WriteFinished { first, count, outcome: fate, .. } => {
                 Some((first.0, count, fate))
             }
@@ -136,7 +136,7 @@ impl Harness {
     }
 }
 
-fn state(instance: [u8; 16]) -> ProducerInfo {
+fn producer_info(instance: [u8; 16]) -> ProducerInfo {
     ProducerInfo {
         name: "name".into(),
         id: PRODUCER,
@@ -152,11 +152,11 @@ fn state(instance: [u8; 16]) -> ProducerInfo {
 }
 
 /// Returns the response for a batch written by the test's own epoch.
-fn written(first: u64, count: u32, duplicate: bool) -> Response {
-    written_by(Epoch(4), first, count, duplicate)
+fn written_response(first: u64, count: u32, duplicate: bool) -> Response {
+    written_response_for_epoch(Epoch(4), first, count, duplicate)
 }
 
-fn written_by(epoch: Epoch, first: u64, count: u32, duplicate: bool) -> Response {
+fn written_response_for_epoch(epoch: Epoch, first: u64, count: u32, duplicate: bool) -> Response {
     let (first, end, rest) = (Offset(first), Offset(first + u64::from(count)), Vec::new());
     Response::Append(AppendResponse { first, count, epoch, duplicate, end, rest, topic_offset: None })
 }
@@ -169,14 +169,14 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 
 #[test]
 fn rejected_batch_is_aborted_before_it_fails_and_the_next_batch_proceeds() {
-    let mut harness = Harness::open(SequenceMode::Internal, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     assert_eq!(harness.append(&["a", "b"], TIMEOUT), Ok(Sequence(10)));
     assert_eq!(harness.append(&["c"], TIMEOUT), Ok(Sequence(12)));
-    let (first, _) = harness.batch();
-    let (second, _) = harness.batch();
+    let (first, _) = harness.next_batch();
+    let (second, _) = harness.next_batch();
     harness.reject(first, final_rejection());
     harness.reject(second, Rejection::SequenceGap { expected: Sequence(10), found: Sequence(12) });
-    assert_eq!(harness.event(), None, "a rejection applies only to one attempt");
+    assert_eq!(harness.next_event(), None, "a rejection applies only to one attempt");
     let (abort, through) = harness.expect_abort();
     assert_eq!(through, Sequence(11));
     harness.respond(abort, Response::Resolve(SequenceOutcome::Aborted));
@@ -184,22 +184,22 @@ fn rejected_batch_is_aborted_before_it_fails_and_the_next_batch_proceeds() {
         panic!("an aborted batch has definitely failed");
     };
     assert_eq!(error, NotAppliedError::Rejected(final_rejection()));
-    let (again, batch) = harness.batch();
+    let (again, batch) = harness.next_batch();
     assert_eq!(batch.first_sequence(), Sequence(12));
-    harness.respond(again, written(70, 1, false));
+    harness.respond(again, written_response(70, 1, false));
     assert!(matches!(harness.next_outcome(), Some((12, _, BatchOutcome::Written(_)))));
 }
 
 /// A real broker never sends two responses to one request, so the deterministic simulation cannot cover this case.
 #[test]
 fn duplicate_and_reordered_responses_give_each_batch_one_outcome() {
-    let mut harness = Harness::open(SequenceMode::Internal, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     for value in ["a", "b"] {
         harness.append(&[value], TIMEOUT).unwrap();
     }
-    let (first, second) = (harness.batch().0, harness.batch().0);
+    let (first, second) = (harness.next_batch().0, harness.next_batch().0);
     for (id, offset) in [(second, 71), (second, 71), (first, 70), (first, 70)] {
-        harness.respond(id, written(offset, 1, false));
+        harness.respond(id, written_response(offset, 1, false));
     }
     let outcomes = std::iter::from_fn(|| harness.next_outcome()).map(|outcome| match outcome {
         (number, _, BatchOutcome::Written(response)) => (number, response.first.0),
@@ -212,60 +212,60 @@ fn duplicate_and_reordered_responses_give_each_batch_one_outcome() {
 
 #[test]
 fn batch_is_retried_after_each_retriable_rejection() {
-    let mut harness = Harness::open(SequenceMode::Internal, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     harness.append(&["a"], TIMEOUT).unwrap();
     let (busy, no_leader) = (Rejection::Busy { limit_bytes: 1 }, Rejection::NotLeader { leader: None });
     for rejection in [Rejection::Unavailable, busy, Rejection::OutcomeUnknown, no_leader] {
-        let (id, _) = harness.batch();
+        let (id, _) = harness.next_batch();
         (0..2).for_each(|_| harness.reject(id, rejection.clone()));
-        assert_eq!(harness.event(), None, "{rejection:?}");
+        assert_eq!(harness.next_event(), None, "{rejection:?}");
         assert!(
-            harness.session.next_timeout() > harness.now,
+            harness.core.next_timeout() > harness.now,
             "a timeout in the past would make the client spin"
         );
     }
-    let (id, _) = harness.batch();
-    harness.respond(id, written(70, 1, false));
+    let (id, _) = harness.next_batch();
+    harness.respond(id, written_response(70, 1, false));
     assert!(matches!(harness.next_outcome(), Some((10, 1, BatchOutcome::Written(_)))));
 }
 
 #[test]
 fn rejected_batch_is_not_aborted_before_earlier_batches_complete() {
-    let mut harness = Harness::open(SequenceMode::Internal, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     harness.append(&["a"], TIMEOUT).unwrap();
     harness.append(&["b"], TIMEOUT).unwrap();
-    let (first, _) = harness.batch();
-    let (second, _) = harness.batch();
+    let (first, _) = harness.next_batch();
+    let (second, _) = harness.next_batch();
     harness.reject(second, final_rejection());
     assert_eq!(
-        harness.session.poll_transmit(),
+        harness.core.poll_transmit(),
         None,
         "aborting the second batch now would also abort the first"
     );
-    harness.respond(first, written(70, 1, false));
+    harness.respond(first, written_response(70, 1, false));
     assert!(matches!(harness.next_outcome(), Some((10, _, BatchOutcome::Written(_)))));
     assert_eq!(harness.expect_abort().1, Sequence(11));
 }
 
 #[test]
 fn batch_found_committed_by_an_abort_is_resent_and_deduplicated() {
-    let mut harness = Harness::open(SequenceMode::Internal, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     harness.append(&["a", "b"], TIMEOUT).unwrap();
-    let _lost = harness.batch();
-    harness.session.handle_disconnected(harness.now, BROKER);
+    let _lost = harness.next_batch();
+    harness.core.handle_disconnected(harness.now, BROKER);
     harness.connect();
-    let (id, _) = harness.batch();
+    let (id, _) = harness.next_batch();
     harness.reject(id, final_rejection());
     let (abort, _) = harness.expect_abort();
     harness.respond(
         abort,
         Response::Resolve(SequenceOutcome::Committed { offset: Some(Offset(51)), epoch: None }),
     );
-    assert_eq!(harness.event(), Some(ClientCoreEvent::Connected { broker: BROKER }));
-    assert_eq!(harness.event(), None, "another writer may have used these sequence numbers");
-    let (id, batch) = harness.batch();
-    assert_eq!((batch.first_sequence(), batch.count()), (Sequence(10), 2));
-    harness.respond(id, written(50, 2, true));
+    assert_eq!(harness.next_event(), Some(ClientCoreEvent::Connected { broker: BROKER }));
+    assert_eq!(harness.next_event(), None, "another writer may have used these sequence numbers");
+    let (id, batch) = harness.next_batch();
+    assert_eq!((batch.first_sequence(), batch.record_count()), (Sequence(10), 2));
+    harness.respond(id, written_response(50, 2, true));
     assert!(matches!(
         harness.next_outcome(),
         Some((_, _, BatchOutcome::Written(AppendResponse { first: Offset(50), duplicate: true, .. })))
@@ -274,12 +274,12 @@ fn batch_found_committed_by_an_abort_is_resent_and_deduplicated() {
 
 #[test]
 fn abort_is_sent_early_enough_to_complete_before_the_deadline() {
-    let mut harness = Harness::open(SequenceMode::Internal, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     let started = harness.now;
     harness.append(&["a"], TIMEOUT).unwrap();
     while harness.now < started.after(TIMEOUT.mul_f32(0.74)) {
         harness.advance_time(Duration::from_millis(5));
-        while let Some(transmit) = harness.session.poll_transmit() {
+        while let Some(transmit) = harness.core.poll_transmit() {
             assert!(
                 !matches!(transmit, IoAction::Request { request: Request::Resolve(_), .. }),
                 "{transmit:?}"
@@ -304,7 +304,7 @@ fn abort_is_sent_early_enough_to_complete_before_the_deadline() {
 
 #[test]
 fn abort_without_a_response_is_repeated_before_the_next_batch() {
-    let mut harness = Harness::open(SequenceMode::Internal, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     harness.append(&["a"], TIMEOUT).unwrap();
     assert!(matches!(harness.outcome_without_responses(), (10, 1, BatchOutcome::Unknown { .. })));
     harness.append(&["b", "c"], TIMEOUT).unwrap();
@@ -317,14 +317,14 @@ fn abort_without_a_response_is_repeated_before_the_next_batch() {
     let (abort, through) = harness.expect_abort();
     assert_eq!(through, Sequence(12));
     harness.respond(abort, Response::Resolve(SequenceOutcome::Aborted));
-    let (id, _) = harness.batch();
-    harness.respond(id, written(70, 1, false));
+    let (id, _) = harness.next_batch();
+    harness.respond(id, written_response(70, 1, false));
     assert!(matches!(harness.next_outcome(), Some((13, 1, BatchOutcome::Written(_)))));
 }
 
 #[test]
 fn rejected_abort_of_expired_batches_breaks_the_producer() {
-    let mut harness = Harness::open(SequenceMode::Internal, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     harness.append(&["a"], TIMEOUT).unwrap();
     harness.outcome_without_responses();
     harness.append(&["b"], TIMEOUT).unwrap();
@@ -339,12 +339,12 @@ fn rejected_abort_of_expired_batches_breaks_the_producer() {
 
 #[test]
 fn keep_sequence_never_aborts() {
-    let mut harness = Harness::open(SequenceMode::External, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::External, None);
     let started = harness.now;
     harness.append(&["a"], TIMEOUT).unwrap();
     while harness.now < started.after(TIMEOUT) {
         harness.advance_time(Duration::from_millis(5));
-        while let Some(transmit) = harness.session.poll_transmit() {
+        while let Some(transmit) = harness.core.poll_transmit() {
             assert!(
                 !matches!(transmit, IoAction::Request { request: Request::Resolve(_), .. }),
                 "{transmit:?}"
@@ -356,9 +356,9 @@ fn keep_sequence_never_aborts() {
 
 #[test]
 fn fenced_abort_fails_the_unwritten_batches() {
-    let mut harness = Harness::open(SequenceMode::Internal, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     harness.append(&["a"], TIMEOUT).unwrap();
-    let (id, _) = harness.batch();
+    let (id, _) = harness.next_batch();
     harness.reject(id, final_rejection());
     let (abort, _) = harness.expect_abort();
     let fenced = Rejection::Fenced { by: Epoch(5), at: Offset(60), next: Sequence(10) };
@@ -372,12 +372,12 @@ fn fenced_abort_fails_the_unwritten_batches() {
 
 #[test]
 fn partly_committed_batch_is_split_at_the_boundary() {
-    let mut harness = Harness::open(SequenceMode::External, Some(Sequence(7)));
+    let mut harness = Harness::with_open_producer(SequenceMode::External, Some(Sequence(7)));
     assert_eq!(harness.append(&["h", "i", "j", "k", "l"], TIMEOUT), Ok(Sequence(7)));
-    let (id, _) = harness.batch();
+    let (id, _) = harness.next_batch();
     harness.reject(id, Rejection::PartlyCommitted { up_to: Sequence(10) });
-    let (lower, batch) = harness.batch();
-    assert_eq!((batch.first_sequence(), batch.count()), (Sequence(7), 3));
+    let (lower, batch) = harness.next_batch();
+    assert_eq!((batch.first_sequence(), batch.record_count()), (Sequence(7), 3));
     let spans = vec![OffsetSpan { offset: Offset(44), count: 1, epoch: Epoch(2), topic_offset: None }];
     let (first, end) = (Offset(40), Offset(50));
     let appended = AppendResponse {
@@ -390,12 +390,12 @@ fn partly_committed_batch_is_split_at_the_boundary() {
         topic_offset: None,
     };
     harness.respond(lower, Response::Append(appended));
-    let (upper, batch) = harness.batch();
-    assert_eq!((batch.first_sequence(), batch.count()), (Sequence(10), 2));
+    let (upper, batch) = harness.next_batch();
+    assert_eq!((batch.first_sequence(), batch.record_count()), (Sequence(10), 2));
     let values: Vec<_> = batch.records().map(|record| record.unwrap()).collect();
     assert_eq!(values[0].value.as_deref(), Some(&b"k"[..]));
     assert_eq!(values[0].timestamp, 5, "a record keeps its timestamp");
-    harness.respond(upper, written(60, 2, false));
+    harness.respond(upper, written_response(60, 2, false));
     let Some((7, 3, BatchOutcome::Written(AppendResponse { first: Offset(40), rest, .. }))) =
         harness.next_outcome()
     else {
@@ -408,17 +408,17 @@ fn partly_committed_batch_is_split_at_the_boundary() {
 
 #[test]
 fn identical_batch_from_a_newer_epoch_is_not_acknowledged_as_own() {
-    let mut harness = Harness::open(SequenceMode::Internal, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     harness.append(&["tick"], TIMEOUT).unwrap();
-    let (id, _) = harness.batch();
-    harness.respond(id, written_by(Epoch(5), 50, 1, true));
-    assert_eq!(harness.event(), None);
+    let (id, _) = harness.next_batch();
+    harness.respond(id, written_response_for_epoch(Epoch(5), 50, 1, true));
+    assert_eq!(harness.next_event(), None);
     // Sequence numbers that were written before the producer was opened identify external data. A resent batch with
     // equal content counts as written, and its outcome reports the epoch that wrote it.
-    let mut harness = Harness::open(SequenceMode::External, Some(Sequence(9)));
+    let mut harness = Harness::with_open_producer(SequenceMode::External, Some(Sequence(9)));
     harness.append(&["line 9"], TIMEOUT).unwrap();
-    let (id, _) = harness.batch();
-    harness.respond(id, written_by(Epoch(3), 50, 1, true));
+    let (id, _) = harness.next_batch();
+    harness.respond(id, written_response_for_epoch(Epoch(3), 50, 1, true));
     assert!(matches!(
         harness.next_outcome(),
         Some((_, _, BatchOutcome::Written(AppendResponse { epoch: Epoch(3), duplicate: true, .. })))
@@ -427,26 +427,26 @@ fn identical_batch_from_a_newer_epoch_is_not_acknowledged_as_own() {
 
 #[test]
 fn already_committed_is_definite_only_for_sequence_numbers_before_the_open() {
-    let mut harness = Harness::open(SequenceMode::External, Some(Sequence(7)));
+    let mut harness = Harness::with_open_producer(SequenceMode::External, Some(Sequence(7)));
     harness.append(&["h"], TIMEOUT).unwrap();
-    let (id, _) = harness.batch();
+    let (id, _) = harness.next_batch();
     harness.reject(id, Rejection::AlreadyCommitted { next: Sequence(10) });
     assert!(matches!(harness.next_outcome(), Some((7, 1, BatchOutcome::AlreadyCommitted))));
 
     // A batch with both already written and new sequence numbers is split, and each part gets its own outcome.
-    let mut harness = Harness::open(SequenceMode::External, Some(Sequence(8)));
+    let mut harness = Harness::with_open_producer(SequenceMode::External, Some(Sequence(8)));
     harness.append(&["i", "j", "k"], TIMEOUT).unwrap();
     for count in [3, 2, 1] {
-        let (id, batch) = harness.batch();
-        assert_eq!(batch.count(), count);
+        let (id, batch) = harness.next_batch();
+        assert_eq!(batch.record_count(), count);
         harness.reject(id, Rejection::AlreadyCommitted { next: Sequence(30) });
     }
     assert!(matches!(harness.next_outcome(), Some((8, 2, BatchOutcome::AlreadyCommitted))));
     assert!(matches!(harness.next_outcome(), Some((10, 1, BatchOutcome::Unknown { .. }))));
 
-    let mut harness = Harness::open(SequenceMode::Internal, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     harness.append(&["k"], TIMEOUT).unwrap();
-    let (id, _) = harness.batch();
+    let (id, _) = harness.next_batch();
     harness.reject(id, Rejection::AlreadyCommitted { next: Sequence(30) });
     let event = harness.next_outcome();
     assert!(
@@ -457,17 +457,18 @@ fn already_committed_is_definite_only_for_sequence_numbers_before_the_open() {
 
 #[test]
 fn batch_with_an_aborted_range_is_split_around_it() {
-    let mut harness = Harness::open(SequenceMode::Internal, Some(Sequence(5)));
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, Some(Sequence(5)));
     harness.append(&["f", "g", "h", "i", "j"], TIMEOUT).unwrap();
-    let (id, _) = harness.batch();
+    let (id, _) = harness.next_batch();
     let sealed = Rejection::Aborted { first: Sequence(6), end: Sequence(8) };
     harness.reject(id, sealed.clone());
-    let parts: Vec<_> = (0..3).map(|_| harness.batch()).collect();
-    let cuts: Vec<_> = parts.iter().map(|(_, batch)| (batch.first_sequence().0, batch.count())).collect();
+    let parts: Vec<_> = (0..3).map(|_| harness.next_batch()).collect();
+    let cuts: Vec<_> =
+        parts.iter().map(|(_, batch)| (batch.first_sequence().0, batch.record_count())).collect();
     assert_eq!(cuts, [(5, 1), (6, 2), (8, 2)]);
-    harness.respond(parts[0].0, written(30, 1, true));
+    harness.respond(parts[0].0, written_response(30, 1, true));
     harness.reject(parts[1].0, sealed);
-    harness.respond(parts[2].0, written(33, 2, true));
+    harness.respond(parts[2].0, written_response(33, 2, true));
     assert!(matches!(harness.next_outcome(), Some((5, _, BatchOutcome::Written(_)))));
     assert!(matches!(harness.next_outcome(), Some((6, 2, BatchOutcome::Failed(_)))));
     assert!(matches!(harness.next_outcome(), Some((8, 2, BatchOutcome::Written(_)))));
@@ -475,16 +476,16 @@ fn batch_with_an_aborted_range_is_split_around_it() {
 
 #[test]
 fn fenced_producer_still_resolves_the_records_that_it_resent() {
-    let mut harness = Harness::open(SequenceMode::External, Some(Sequence(8)));
+    let mut harness = Harness::with_open_producer(SequenceMode::External, Some(Sequence(8)));
     harness.append(&["i", "j", "k"], TIMEOUT).unwrap();
-    let (id, _) = harness.batch();
+    let (id, _) = harness.next_batch();
     let fenced = Rejection::Fenced { by: Epoch(5), at: Offset(60), next: Sequence(10) };
     harness.reject(id, fenced);
     assert!(matches!(harness.next_outcome(), Some((10, 1, BatchOutcome::Failed(_)))));
-    assert_eq!(harness.event(), None, "the resent records may be written");
-    let (id, repeated) = harness.batch();
-    assert_eq!((repeated.first_sequence(), repeated.count()), (Sequence(8), 2));
-    harness.respond(id, written(40, 2, true));
+    assert_eq!(harness.next_event(), None, "the resent records may be written");
+    let (id, repeated) = harness.next_batch();
+    assert_eq!((repeated.first_sequence(), repeated.record_count()), (Sequence(8), 2));
+    harness.respond(id, written_response(40, 2, true));
     assert!(matches!(harness.next_outcome(), Some((8, 2, BatchOutcome::Written(_)))));
 }
 
@@ -492,15 +493,14 @@ fn fenced_producer_still_resolves_the_records_that_it_resent() {
 /// lock in between.
 #[test]
 fn queued_batch_is_not_sent_with_a_later_fencing_token() {
-    let mut harness = Harness::open(SequenceMode::Internal, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     let in_flight = ProducerOptions::default().in_flight_batches;
     (0..=in_flight).for_each(|_| _ = harness.append(&["a"], TIMEOUT).unwrap());
-    let sent: Vec<_> = (0..in_flight).map(|_| harness.batch().0).collect();
-    assert_eq!(harness.session.poll_transmit(), None, "the in-flight limit is reached");
-    harness.session.add_token(Token(5), Vec::new()).unwrap();
-    harness.respond(sent[0], written(10, 1, false));
-    let Some(IoAction::Request { request: Request::Append(_), context, .. }) =
-        harness.session.poll_transmit()
+    let sent: Vec<_> = (0..in_flight).map(|_| harness.next_batch().0).collect();
+    assert_eq!(harness.core.poll_transmit(), None, "the in-flight limit is reached");
+    harness.core.add_token(Token(5), Vec::new()).unwrap();
+    harness.respond(sent[0], written_response(10, 1, false));
+    let Some(IoAction::Request { request: Request::Append(_), context, .. }) = harness.core.poll_transmit()
     else {
         panic!("the last batch should now be sent");
     };
@@ -509,23 +509,25 @@ fn queued_batch_is_not_sent_with_a_later_fencing_token() {
 
 #[test]
 fn producers_share_the_in_flight_limit_round_robin() {
-    let mut harness = Harness::open(SequenceMode::Internal, None);
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     let window = WRITES_IN_FLIGHT_MAX / 2;
     let options = ProducerOptions { in_flight_batches: window, ..ProducerOptions::default() };
     let keys = [1, 2, 3].map(|producer| {
-        let key = harness.session.open_session(harness.now, TIMEOUT, options, MonotonicInstant::NEVER);
-        let (id, _) = harness.request();
-        harness
-            .respond(id, Response::OpenSession(ProducerInfo { id: ProducerId(producer), ..state([0; 16]) }));
+        let key = harness.core.open_session(harness.now, TIMEOUT, options, MonotonicInstant::NEVER);
+        let (id, _) = harness.next_request();
+        harness.respond(
+            id,
+            Response::OpenSession(ProducerInfo { id: ProducerId(producer), ..producer_info([0; 16]) }),
+        );
         key
     });
     for key in keys {
-        harness.key = key;
+        harness.producer = key;
         (0..=window).for_each(|_| _ = harness.append(&["a"], TIMEOUT).unwrap());
     }
-    let sent: Vec<_> = (0..WRITES_IN_FLIGHT_MAX).map(|_| harness.batch().0).collect();
-    assert_eq!(harness.session.poll_transmit(), None);
-    harness.respond(sent[0], written(10, 1, false));
-    assert_eq!(harness.batch().1.producer(), ProducerId(3), "producer 3 has not had a turn yet");
-    assert_eq!(harness.session.poll_transmit(), None);
+    let sent: Vec<_> = (0..WRITES_IN_FLIGHT_MAX).map(|_| harness.next_batch().0).collect();
+    assert_eq!(harness.core.poll_transmit(), None);
+    harness.respond(sent[0], written_response(10, 1, false));
+    assert_eq!(harness.next_batch().1.producer(), ProducerId(3), "producer 3 has not had a turn yet");
+    assert_eq!(harness.core.poll_transmit(), None);
 }

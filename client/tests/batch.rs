@@ -8,32 +8,43 @@ use sequor_client::protocol::{
     limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, KEY_BYTES_MAX},
 };
 
-fn bytes() -> impl Strategy<Value = Bytes> {
+fn arbitrary_bytes() -> impl Strategy<Value = Bytes> {
     vec(any::<u8>(), 0..200).prop_map(Bytes::from)
 }
 
-fn record() -> impl Strategy<Value = Record> {
-    let header = (bytes(), bytes()).prop_map(|(name, value)| Header { name, value });
-    (-1_000_000i64..1_000_000, option::of(bytes()), vec(header, 0..3), option::of(bytes()))
-        .prop_map(|(timestamp, key, headers, value)| Record { timestamp, key, headers, value, topic: None })
+fn arbitrary_record() -> impl Strategy<Value = Record> {
+    let header = (arbitrary_bytes(), arbitrary_bytes()).prop_map(|(name, value)| Header { name, value });
+    (
+        -1_000_000i64..1_000_000,
+        option::of(arbitrary_bytes()),
+        vec(header, 0..3),
+        option::of(arbitrary_bytes()),
+    )
+        .prop_map(|(timestamp, key, headers, value)| Record {
+            timestamp,
+            key,
+            headers,
+            value,
+            topic: None,
+        })
 }
 
-fn seal(records: &[Record]) -> Bytes {
+fn seal_records(records: &[Record]) -> Bytes {
     let mut builder = BatchBuilder::new();
     for record in records {
         builder.push(record).expect("a few small records fit");
     }
-    let announced = builder.bytes();
+    let announced = builder.uncompressed_bytes();
     let bytes = builder.seal(ProducerId(7), Epoch(3), Sequence(41));
     assert_eq!(bytes.len(), announced);
     bytes
 }
 
-fn read(batch: &Batch) -> Vec<Record> {
+fn read_records(batch: &Batch) -> Vec<Record> {
     batch.records().map(Result::unwrap).collect()
 }
 
-fn owned(record: RecordRef<'_>) -> Record {
+fn to_owned_record(record: RecordRef<'_>) -> Record {
     let header = |(name, value)| Header { name: copy(name), value: copy(value) };
     Record {
         timestamp: record.timestamp,
@@ -50,12 +61,12 @@ fn copy(bytes: &[u8]) -> Bytes {
 
 proptest! {
     #[test]
-    fn records_round_trip(records in vec(record(), 1..20)) {
-        let batch = Batch::parse(seal(&records)).unwrap();
-        prop_assert_eq!(read(&batch), records.clone());
-        let borrowed: Vec<_> = batch.records().borrowed().map(|record| owned(record.unwrap())).collect();
+    fn records_round_trip(records in vec(arbitrary_record(), 1..20)) {
+        let batch = Batch::parse(seal_records(&records)).unwrap();
+        prop_assert_eq!(read_records(&batch), records.clone());
+        let borrowed: Vec<_> = batch.records().into_borrowed().map(|record| to_owned_record(record.unwrap())).collect();
         prop_assert_eq!(&borrowed, &records);
-        prop_assert_eq!(batch.count() as usize, records.len());
+        prop_assert_eq!(batch.record_count() as usize, records.len());
         prop_assert_eq!((batch.producer(), batch.epoch()), (ProducerId(7), Epoch(3)));
         prop_assert_eq!(batch.end_sequence(), Sequence(41 + records.len() as u64));
         prop_assert_eq!(batch.check_records(), Ok(()));
@@ -63,16 +74,16 @@ proptest! {
     }
 
     #[test]
-    fn any_flipped_bit_is_detected(records in vec(record(), 1..5), at: prop::sample::Index, bit in 0..8) {
-        let mut bytes = seal(&records).to_vec();
+    fn any_flipped_bit_is_detected(records in vec(arbitrary_record(), 1..5), at: prop::sample::Index, bit in 0..8) {
+        let mut bytes = seal_records(&records).to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= 1u8 << bit;
         prop_assert!(Batch::parse(bytes.into()).is_err());
     }
 
     #[test]
-    fn truncated_batch_is_rejected(records in vec(record(), 1..5), len: prop::sample::Index) {
-        let bytes = seal(&records);
+    fn truncated_batch_is_rejected(records in vec(arbitrary_record(), 1..5), len: prop::sample::Index) {
+        let bytes = seal_records(&records);
         prop_assert!(Batch::parse(bytes.slice(..len.index(bytes.len()))).is_err());
     }
 
@@ -84,11 +95,11 @@ proptest! {
     /// Recomputes the checksum, so that the corruption reaches the record parser.
     #[test]
     fn corrupt_records_do_not_panic_the_parser(
-        records in vec(record(), 1..5),
+        records in vec(arbitrary_record(), 1..5),
         at: prop::sample::Index,
         byte: u8,
     ) {
-        let mut bytes = seal(&records).to_vec();
+        let mut bytes = seal_records(&records).to_vec();
         let at = HEADER_BYTES + at.index(bytes.len() - HEADER_BYTES);
         let is_corrupt = bytes[at] != byte;
         bytes[at] = byte;
@@ -106,7 +117,7 @@ proptest! {
 
 #[test]
 fn restamp_changes_only_epoch_and_checksum() {
-    let old = Batch::parse(seal(&[Record::new("a").with_timestamp(5), Record::new("b")])).unwrap();
+    let old = Batch::parse(seal_records(&[Record::new("a").with_timestamp(5), Record::new("b")])).unwrap();
     let new = old.clone().with_epoch(Epoch(9));
     assert_eq!(Batch::parse(new.bytes().clone()), Ok(new.clone()));
     assert_eq!(new.epoch(), Epoch(9));
@@ -118,22 +129,25 @@ fn restamp_changes_only_epoch_and_checksum() {
 
 #[test]
 fn digest_excludes_timestamps() {
-    let early = Batch::parse(seal(&[Record::new("a").with_timestamp(5), Record::new("b").with_timestamp(6)]));
-    let late =
-        Batch::parse(seal(&[Record::new("a").with_timestamp(70), Record::new("b").with_timestamp(70)]));
+    let early =
+        Batch::parse(seal_records(&[Record::new("a").with_timestamp(5), Record::new("b").with_timestamp(6)]));
+    let late = Batch::parse(seal_records(&[
+        Record::new("a").with_timestamp(70),
+        Record::new("b").with_timestamp(70),
+    ]));
     assert_eq!(early.unwrap().digest(), late.unwrap().digest());
 }
 
 #[test]
 fn an_absent_key_is_not_an_empty_key() {
     let records = [Record::new("a"), Record::new("a").with_key(""), Record::tombstone("k")];
-    let batch = Batch::parse(seal(&records)).unwrap();
-    assert_eq!(read(&batch), records);
+    let batch = Batch::parse(seal_records(&records)).unwrap();
+    assert_eq!(read_records(&batch), records);
 }
 
 #[test]
 fn records_borrow_from_the_batch_without_copying() {
-    let batch = Batch::parse(seal(&[Record::new("some value")])).unwrap();
+    let batch = Batch::parse(seal_records(&[Record::new("some value")])).unwrap();
     let within = batch.bytes().as_ptr_range();
     let value = batch.records().next().unwrap().unwrap().value.unwrap();
     assert!(within.contains(&value.as_ptr()));
@@ -145,13 +159,13 @@ fn push_to_a_full_batch_fails_and_leaves_it_unchanged() {
     builder.push(&Record::new("a")).unwrap();
     builder.push(&Record::new("b")).unwrap();
     assert_eq!(builder.push(&Record::new("c")), Err(BatchPushError::Full));
-    assert_eq!(builder.count(), 2);
+    assert_eq!(builder.record_count(), 2);
 
     let mut builder = BatchBuilder::with_limits(BATCH_RECORDS_MAX, 100);
     builder.push_value(None, &[0; 20], 0).unwrap();
     assert_eq!(builder.push_value(None, &[0; 20], 0), Err(BatchPushError::Full));
     assert_eq!(builder.push_value(None, &[0; 10], 0), Ok(()));
-    assert!(builder.bytes() <= 100);
+    assert!(builder.uncompressed_bytes() <= 100);
 }
 
 #[test]
@@ -161,7 +175,7 @@ fn timestamps_of_any_span_share_a_batch() {
         [([7, 7], 0), ([DAY, 25 * DAY], 4), ([30 * DAY, DAY], 8), ([i64::MIN, 1], 8)]
     {
         let records = timestamps.map(|timestamp| Record::new("a").with_timestamp(timestamp));
-        let batch = Batch::parse(seal(&records)).unwrap();
+        let batch = Batch::parse(seal_records(&records)).unwrap();
         assert_eq!(batch.records().collect::<Result<Vec<_>, _>>().unwrap(), records);
         assert_eq!(batch.bytes().len(), HEADER_BYTES + batch.records_bytes().len() + 2 * bytes_each);
     }
@@ -199,7 +213,7 @@ fn oversized_record_is_rejected_with_the_offending_field() {
 
 #[test]
 fn unknown_format_features_are_rejected_as_unsupported() {
-    let valid = seal(&[Record::new("a")]);
+    let valid = seal_records(&[Record::new("a")]);
     for (at, value, what) in [
         (0, 2, ProtocolFeature::BatchFormat(2)),
         (1, 8, ProtocolFeature::Flags(8)),
@@ -212,7 +226,7 @@ fn unknown_format_features_are_rejected_as_unsupported() {
     }
 }
 
-fn sealed(values: &[String], timestamps: bool, codec: CompressionCodec) -> Bytes {
+fn seal_values(values: &[String], timestamps: bool, codec: CompressionCodec) -> Bytes {
     let mut builder = BatchBuilder::new().with_codec(codec);
     for (value, at) in values.iter().zip(0..) {
         builder
@@ -228,11 +242,11 @@ proptest! {
         values in vec("[a-c]{0,60}", 1..40),
         timestamps: bool,
     ) {
-        let plain = Batch::parse(sealed(&values, timestamps, CompressionCodec::None)).unwrap();
-        let compressed = Batch::parse(sealed(&values, timestamps, CompressionCodec::Lz4)).unwrap();
+        let plain = Batch::parse(seal_values(&values, timestamps, CompressionCodec::None)).unwrap();
+        let compressed = Batch::parse(seal_values(&values, timestamps, CompressionCodec::Lz4)).unwrap();
         prop_assert!(compressed.bytes().len() <= plain.bytes().len());
         prop_assert_eq!(compressed.digest(), plain.digest());
-        prop_assert_eq!(compressed.count(), plain.count());
+        prop_assert_eq!(compressed.record_count(), plain.record_count());
         let decompressed = compressed.decompressed().unwrap();
         prop_assert_eq!(decompressed.bytes(), plain.bytes(), "byte-identical to the uncompressed batch");
         prop_assert_eq!(decompressed.verify_digest(), Ok(()));
@@ -245,7 +259,7 @@ proptest! {
         bit in 0..8_u8,
     ) {
         let values: Vec<_> = (0..200).map(|at| format!("value {at}")).collect();
-        let compressed = Batch::parse(sealed(&values, false, CompressionCodec::Lz4)).unwrap();
+        let compressed = Batch::parse(seal_values(&values, false, CompressionCodec::Lz4)).unwrap();
         let mut bytes = compressed.bytes().to_vec();
         bytes[at] ^= 1 << bit;
         // Even if the checksum is skipped, the digest covers the producer's original records.
@@ -258,25 +272,28 @@ proptest! {
 #[test]
 fn compressed_batch_is_unreadable_until_decompressed() {
     let values: Vec<_> = (0..200).map(|at| format!("value {at}")).collect();
-    let compressed = Batch::parse(sealed(&values, false, CompressionCodec::Lz4)).unwrap();
+    let compressed = Batch::parse(seal_values(&values, false, CompressionCodec::Lz4)).unwrap();
     assert!(compressed.is_compressed());
     let rejection = Rejection::Unsupported { what: ProtocolFeature::Codec(1) };
     assert_eq!(compressed.check_records(), Err(rejection.clone()));
     assert_eq!(compressed.verify_digest(), Err(rejection.clone()));
     assert_eq!(compressed.records().collect::<Vec<_>>(), [Err(rejection.clone())]);
-    assert_eq!(compressed.contents().collect::<Vec<_>>(), [Err(rejection)]);
+    assert_eq!(compressed.encoded_records().collect::<Vec<_>>(), [Err(rejection)]);
 }
 
 #[test]
 fn incompressible_batch_is_stored_uncompressed() {
     let noise: Vec<String> = vec!["q8Z".into()];
-    assert_eq!(sealed(&noise, false, CompressionCodec::Lz4), sealed(&noise, false, CompressionCodec::None));
+    assert_eq!(
+        seal_values(&noise, false, CompressionCodec::Lz4),
+        seal_values(&noise, false, CompressionCodec::None)
+    );
 }
 
 #[test]
 fn oversized_decompressed_length_is_rejected_before_allocating() {
     let values: Vec<_> = (0..200).map(|at| format!("value {at}")).collect();
-    let mut bytes = sealed(&values, false, CompressionCodec::Lz4).to_vec();
+    let mut bytes = seal_values(&values, false, CompressionCodec::Lz4).to_vec();
     bytes[64..68].copy_from_slice(&u32::MAX.to_le_bytes());
     let rejection = Batch::parse_trusted(bytes.into()).unwrap().decompressed().unwrap_err();
     assert!(
@@ -295,11 +312,11 @@ fn first_record_can_be_removed_from_a_full_batch_whose_other_timestamps_are_far_
             builder.push_value(None, b"8 bytes.", timestamp).unwrap();
         }
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(5))).unwrap();
-        let rest = Batch::parse(batch.without_first(1).unwrap()).unwrap();
+        let rest = Batch::parse(batch.without_first_records(1).unwrap()).unwrap();
         assert_eq!((rest.first_sequence(), rest.is_compressed()), (Sequence(6), batch.is_compressed()));
         let rest = rest.decompressed().unwrap();
         assert_eq!(rest.verify_digest(), Ok(()));
         assert!(rest.records().eq(batch.decompressed().unwrap().records().skip(1)));
-        assert_eq!(batch.without_first(batch.count()), None);
+        assert_eq!(batch.without_first_records(batch.record_count()), None);
     }
 }

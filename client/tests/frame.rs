@@ -15,7 +15,7 @@ use sequor_client::protocol::{
 
 use crate::sample_messages;
 
-fn flat(frame: Frame) -> Bytes {
+fn frame_to_bytes(frame: Frame) -> Bytes {
     let mut bytes = BytesMut::with_capacity(frame.len());
     frame.into_chunks().for_each(|chunk| bytes.extend_from_slice(&chunk));
     bytes.freeze()
@@ -32,47 +32,47 @@ fn decode_one(bytes: Bytes) -> RawFrame {
 #[test]
 fn every_request_round_trips() {
     for (name, context, request) in sample_messages::requests() {
-        let frame = decode_one(flat(encode_request(RequestId(5), &context, &request).unwrap()));
-        assert_eq!(frame.request(), Ok((RequestId(5), context, request)), "{name}");
+        let frame = decode_one(frame_to_bytes(encode_request(RequestId(5), &context, &request).unwrap()));
+        assert_eq!(frame.into_request(), Ok((RequestId(5), context, request)), "{name}");
     }
 }
 
 #[test]
 fn every_response_round_trips() {
     for (name, response) in sample_messages::responses() {
-        let frame = decode_one(flat(encode_response(RequestId(5), &response).unwrap()));
-        assert_eq!(frame.response(), Ok((RequestId(5), response)), "{name}");
+        let frame = decode_one(frame_to_bytes(encode_response(RequestId(5), &response).unwrap()));
+        assert_eq!(frame.into_response(), Ok((RequestId(5), response)), "{name}");
     }
 }
 
 #[test]
 fn hellos_round_trip_and_tolerate_trailing_bytes() {
     let (client, server) = (sample_messages::client_hello(), sample_messages::server_hello());
-    let frame = decode_one(flat(encode_client_hello(&client).unwrap()));
+    let frame = decode_one(frame_to_bytes(encode_client_hello(&client).unwrap()));
     let longer = RawFrame { body: [&frame.body[..], b"more"].concat().into(), ..frame.clone() };
-    assert_eq!(frame.client_hello(), Ok(client.clone()));
-    assert_eq!(longer.client_hello(), Ok(client));
-    let frame = decode_one(flat(encode_server_hello(&server).unwrap()));
-    assert_eq!(frame.server_hello(), Ok(server));
+    assert_eq!(frame.into_client_hello(), Ok(client.clone()));
+    assert_eq!(longer.into_client_hello(), Ok(client));
+    let frame = decode_one(frame_to_bytes(encode_server_hello(&server).unwrap()));
+    assert_eq!(frame.into_server_hello(), Ok(server));
 }
 
 #[test]
 fn rejected_hello_decodes_as_the_rejection() {
     let rejection = Rejection::Unsupported { what: ProtocolFeature::Version(9) };
     let response = sequor_client::protocol::Response::Rejected(rejection.clone());
-    let frame = decode_one(flat(encode_response(RequestId(0), &response).unwrap()));
-    assert_eq!(frame.server_hello(), Err(rejection));
+    let frame = decode_one(frame_to_bytes(encode_response(RequestId(0), &response).unwrap()));
+    assert_eq!(frame.into_server_hello(), Err(rejection));
 }
 
 #[test]
 fn request_with_trailing_bytes_is_rejected() {
-    let frame = decode_one(flat(
+    let frame = decode_one(frame_to_bytes(
         encode_request(RequestId(5), &RequestMetadata::default(), &Request::GetEnd(GetEndRequest::now()))
             .unwrap(),
     ));
     let longer = RawFrame { body: [&frame.body[..], b"!"].concat().into(), ..frame };
     assert_eq!(
-        longer.request(),
+        longer.into_request(),
         Err((RequestId(5), Rejection::Malformed { what: InvalidRequestPart::Body }))
     );
 }
@@ -81,7 +81,7 @@ fn request_with_trailing_bytes_is_rejected() {
 fn unknown_frame_kind_is_rejected_without_ending_the_stream() {
     let unknown =
         RawFrame { kind: 0x7abc, id: RequestId(8), body: Bytes::new(), payload: Bytes::from_static(b"?") };
-    let next = flat(
+    let next = frame_to_bytes(
         encode_request(RequestId(9), &RequestMetadata::default(), &Request::GetStatus(GetStatusRequest))
             .unwrap(),
     );
@@ -89,9 +89,9 @@ fn unknown_frame_kind_is_rejected_without_ending_the_stream() {
     decoder.push(raw_bytes(&unknown));
     decoder.push(next);
     let rejection = Rejection::Unsupported { what: ProtocolFeature::Kind(0x7abc) };
-    assert_eq!(decoder.next().unwrap().unwrap().request(), Err((RequestId(8), rejection)));
+    assert_eq!(decoder.next().unwrap().unwrap().into_request(), Err((RequestId(8), rejection)));
     assert_eq!(
-        decoder.next().unwrap().unwrap().request(),
+        decoder.next().unwrap().unwrap().into_request(),
         Ok((RequestId(9), RequestMetadata::default(), Request::GetStatus(GetStatusRequest)))
     );
 }
@@ -106,7 +106,7 @@ fn delivery_with_a_batch_shorter_than_its_header_is_invalid() {
             batch: vec![1; length].into(),
         };
         let frame = RawFrame { payload: placed.to_bytes(), ..raw_frame(DELIVERY, body.clone()) };
-        let Ok((_, Response::Delivery(delivery))) = frame.response() else { panic!("not a delivery") };
+        let Ok((_, Response::Delivery(delivery))) = frame.into_response() else { panic!("not a delivery") };
         assert_eq!(delivery.batches().all(|placed| placed.is_ok()), is_valid, "{length}");
         assert_eq!(delivery.batches().count(), 1);
     }
@@ -173,7 +173,7 @@ fn oversized_frame_fails_without_waiting_for_its_payload() {
 fn payload_within_one_chunk_is_not_copied() {
     let (_, context, request) =
         sample_messages::requests().into_iter().find(|(name, ..)| *name == "append").expect("it is there");
-    let bytes = flat(encode_request(RequestId(1), &context, &request).unwrap());
+    let bytes = frame_to_bytes(encode_request(RequestId(1), &context, &request).unwrap());
     let within = bytes.as_ptr_range();
     let frame = decode_one(bytes);
     assert!(within.contains(&frame.payload.as_ptr()));
@@ -194,7 +194,7 @@ proptest! {
         for cut in cuts.into_iter().cycle() {
             decoder.push(stream.split_to(cut.min(stream.len())));
             while let Some(frame) = decoder.next().unwrap() {
-                seen.push(frame.request().unwrap());
+                seen.push(frame.into_request().unwrap());
             }
             if stream.is_empty() {
                 break;
@@ -213,7 +213,7 @@ proptest! {
         let (_, context, request) = &requests[which.index(requests.len())];
         let frame = encode_request(RequestId(3), context, request).unwrap();
         let head = frame.head.len();
-        let mut bytes = flat(frame).to_vec();
+        let mut bytes = frame_to_bytes(frame).to_vec();
         bytes[at.index(head)] ^= 1u8 << bit;
         let mut decoder = FrameDecoder::new();
         decoder.push(bytes.into());
@@ -236,9 +236,9 @@ proptest! {
     ) {
         let frame = RawFrame { kind, id: RequestId(1), body: body.into(), payload: payload.into() };
         let frame = decode_one(raw_bytes(&frame));
-        let _ = frame.clone().request();
-        let _ = frame.clone().response();
-        let _ = frame.clone().client_hello();
-        let _ = frame.server_hello();
+        let _ = frame.clone().into_request();
+        let _ = frame.clone().into_response();
+        let _ = frame.clone().into_client_hello();
+        let _ = frame.into_server_hello();
     }
 }

@@ -12,7 +12,7 @@ use sequor_client::protocol::{
 
 use crate::sample_messages;
 
-fn all() -> Vec<(String, Vec<u8>)> {
+fn encoded_samples() -> Vec<(String, Vec<u8>)> {
     let flat = |frame: Frame| frame.into_chunks().flatten().collect::<Vec<u8>>();
     let mut all = vec![
         ("batch".to_owned(), sample_messages::batch().to_vec()),
@@ -44,7 +44,7 @@ fn hex(bytes: &[u8]) -> String {
 fn every_message_matches_its_golden_bytes() {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let write = std::env::var("SEQUOR_GOLDEN").is_ok_and(|value| value == "write");
-    for (name, bytes) in all() {
+    for (name, bytes) in encoded_samples() {
         let path = dir.join(format!("{name}.hex"));
         let found = hex(&bytes);
         if write {
@@ -55,7 +55,7 @@ fn every_message_matches_its_golden_bytes() {
         assert_eq!(found, expected, "{} differs from what the library writes now", path.display());
     }
     let found = fs::read_dir(dir).expect("the directory was just read").count();
-    assert_eq!(found, all().len(), "a golden file belongs to a message that no longer exists");
+    assert_eq!(found, encoded_samples().len(), "a golden file belongs to a message that no longer exists");
 }
 
 #[test]

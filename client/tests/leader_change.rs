@@ -20,7 +20,7 @@ const WARM_UP: Duration = Duration::from_millis(200);
 
 /// A client core and three simulated brokers.
 struct Harness {
-    session: ClientCore,
+    core: ClientCore,
     now: MonotonicInstant,
 }
 
@@ -37,12 +37,12 @@ impl Harness {
     /// Returns a client core that is connected to all brokers, with A as the leader.
     fn connected() -> Self {
         let member = |id| Member { id: BrokerId(id), address: format!("broker-{id}:7400") };
-        let session =
+        let core =
             ClientCore::new(Config::new(CLUSTER, (1..=3).map(member).collect()), 1, MonotonicInstant(0));
-        let mut harness = Self { session, now: MonotonicInstant(1) };
-        harness.request_end();
+        let mut harness = Self { core, now: MonotonicInstant(1) };
+        harness.request_end_offset();
         loop {
-            let (actions, ids) = harness.actions();
+            let (actions, ids) = harness.drain_actions();
             if let [id] = ids[..] {
                 harness.respond(A, id);
                 break;
@@ -50,14 +50,14 @@ impl Harness {
             assert!(!actions.is_empty(), "the client must find A");
         }
         harness.now = harness.now.after(WARM_UP);
-        harness.session.handle_timeout(harness.now);
-        let connected = harness.actions().0;
-        assert!(connected.len() <= 2 && harness.actions().0.is_empty(), "{connected:?}");
+        harness.core.handle_timeout(harness.now);
+        let connected = harness.drain_actions().0;
+        assert!(connected.len() <= 2 && harness.drain_actions().0.is_empty(), "{connected:?}");
         harness
     }
 
-    fn request_end(&mut self) {
-        self.session.call(self.now, GetEndRequest::now(), self.now.after(Duration::from_secs(60)));
+    fn request_end_offset(&mut self) {
+        self.core.call(self.now, GetEndRequest::now(), self.now.after(Duration::from_secs(60)));
     }
 
     fn respond(&mut self, broker: BrokerId, id: RequestId) {
@@ -68,8 +68,8 @@ impl Harness {
             timeline: TIMELINE,
             topic_id: None,
         };
-        self.session.handle_response(self.now, broker, id, Response::GetEnd(end));
-        let last = std::iter::from_fn(|| self.session.poll_event()).last();
+        self.core.handle_response(self.now, broker, id, Response::GetEnd(end));
+        let last = std::iter::from_fn(|| self.core.poll_event()).last();
         assert!(
             matches!(last, Some(ClientCoreEvent::CallSucceeded { response: Response::GetEnd(_), .. })),
             "{last:?}"
@@ -77,7 +77,7 @@ impl Harness {
     }
 
     fn announce_leader(&mut self, by: BrokerId, term: u64, leader: BrokerId) {
-        self.session.handle_response(
+        self.core.handle_response(
             self.now,
             by,
             RequestId(0),
@@ -87,12 +87,12 @@ impl Harness {
 
     /// Drains the client core's transmits, and returns them with the IDs of its requests. Connections succeed
     /// immediately and name A as the leader.
-    fn actions(&mut self) -> (Vec<Action>, Vec<RequestId>) {
+    fn drain_actions(&mut self) -> (Vec<Action>, Vec<RequestId>) {
         let (mut actions, mut ids) = (Vec::new(), Vec::new());
-        while let Some(transmit) = self.session.poll_transmit() {
+        while let Some(transmit) = self.core.poll_transmit() {
             actions.push(match transmit {
                 IoAction::Connect { broker, .. } => {
-                    self.session.handle_connected(self.now, broker, &hello(broker, Some(A), Vec::new()));
+                    self.core.handle_connected(self.now, broker, &hello(broker, Some(A), Vec::new()));
                     Action::Connect(broker)
                 }
                 IoAction::Disconnect { broker } => Action::Disconnect(broker),
@@ -110,18 +110,18 @@ impl Harness {
 #[test]
 fn client_reconnects_to_a_crashed_leader_that_is_reelected() {
     let mut harness = Harness::connected();
-    harness.request_end();
-    assert_eq!(harness.actions().0, [Action::Request(A)]);
+    harness.request_end_offset();
+    assert_eq!(harness.drain_actions().0, [Action::Request(A)]);
     // A crashes. B is elected, and C announces it.
     harness.announce_leader(C, 2, B);
-    let (actions, ids) = harness.actions();
+    let (actions, ids) = harness.drain_actions();
     assert_eq!(actions, [Action::Request(B)]);
     harness.respond(B, ids[0]);
     // A has restarted. B crashes during a request, and C announces that A was elected.
-    harness.request_end();
-    assert_eq!(harness.actions().0, [Action::Request(B)]);
+    harness.request_end_offset();
+    assert_eq!(harness.drain_actions().0, [Action::Request(B)]);
     harness.announce_leader(C, 3, A);
-    let (actions, ids) = harness.actions();
+    let (actions, ids) = harness.drain_actions();
     assert_eq!(actions, [Action::Disconnect(A), Action::Connect(A), Action::Request(A)]);
     harness.respond(A, ids[0]);
 }
@@ -130,13 +130,13 @@ fn client_reconnects_to_a_crashed_leader_that_is_reelected() {
 fn client_keeps_the_connection_to_a_leader_that_announced_its_successor() {
     let mut harness = Harness::connected();
     harness.announce_leader(A, 2, B);
-    harness.request_end();
-    let (actions, ids) = harness.actions();
+    harness.request_end_offset();
+    let (actions, ids) = harness.drain_actions();
     assert_eq!(actions, [Action::Request(B)]);
     harness.respond(B, ids[0]);
     harness.announce_leader(B, 3, A);
-    harness.request_end();
-    let (actions, ids) = harness.actions();
+    harness.request_end_offset();
+    let (actions, ids) = harness.drain_actions();
     assert_eq!(actions, [Action::Request(A)]);
     harness.respond(A, ids[0]);
 }

@@ -7,7 +7,7 @@ use sequor_broker::{
     setup::{AddressError, RestoreError, RestoreSourceError, SetupError, SurvivingDataDirError},
     testing::ClusterError,
 };
-use sequor_cli_common::exit_codes::{CliError, CliExitCode, causes};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, cause_messages};
 use sequor_wal::disk::mmap::OpenDirError;
 
 /// An error of the broker or the WAL that has an exit code.
@@ -19,7 +19,7 @@ pub trait BrokerError: Error + 'static {
 /// Converts an error into the failure of a command, with its exit code and its causes.
 #[expect(clippy::needless_pass_by_value, reason = "it is the argument of `map_err`")]
 pub fn to_failure(error: impl BrokerError) -> CliError {
-    CliError::Message { exit: error.exit_code(), text: error.to_string(), causes: causes(&error) }
+    CliError::Message { exit: error.exit_code(), text: error.to_string(), causes: cause_messages(&error) }
 }
 
 impl BrokerError for ClusterError {

@@ -11,7 +11,7 @@ use std::{
 
 use sequor_broker::setup::ClusterDir;
 use sequor_cli_common::{
-    exit_codes::{CliError, cannot},
+    exit_codes::{CliError, cannot_error},
     global_flags::GlobalArgs,
     terminal::{buffered_stdout, logging},
 };
@@ -21,12 +21,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{command_line::external_subcommands::ExternalSubcommand, supervisor::die_with_parent};
+use crate::{command_line::external_subcommands::ExternalSubcommand, supervisor::command_with_death_signal};
 
 /// The gateway program.
 pub(crate) const GATEWAY: ExternalSubcommand = ExternalSubcommand {
     program: "sequor-gateway",
-    source: "tools/gateway",
+    source_dir: "tools/gateway",
     purpose: "serves topics over HTTP, the etcd API, Kafka's protocol and the web UI",
 };
 
@@ -82,7 +82,7 @@ impl DevGateway {
         let configured = |variable| env::var(variable).ok().filter(|configured| !configured.is_empty());
         let default_addresses = || is_default_dir.then(|| format!("{},{DEFAULT_ETCD_ADDRESS}", LISTEN.0));
         let Some(wanted) = configured(LISTEN.1).or_else(default_addresses) else { return Ok((None, None)) };
-        let Some(program) = GATEWAY.sibling_path() else {
+        let Some(program) = GATEWAY.path_beside_current_exe() else {
             let ExternalSubcommand { program, purpose, .. } = GATEWAY;
             let warning = format!("{program}, which {purpose}, is not installed: {}", GATEWAY.install_hint());
             return Ok((None, Some(warning)));
@@ -101,7 +101,7 @@ impl DevGateway {
         if addresses.is_empty() {
             return Ok((None, warning.map(|warning| format!("the gateway was not started: {warning}"))));
         }
-        let (listen, context) = (addresses.join(",").into(), absolute(dir.context())?.into());
+        let (listen, context) = (addresses.join(",").into(), absolute(dir.context_path())?.into());
         let (program, dev) = (program.into_os_string(), absolute(dir.path())?.into());
         let mut command =
             vec![program, "--listen".into(), listen, "--context".into(), context, "--dev".into(), dev];
@@ -156,11 +156,14 @@ impl DevGateway {
                 (2 * pause).min(RESTART_BACKOFF_MAX)
             };
             let again = humantime::format_duration(pause);
-            buffered_stdout::notice("sequor", &format!("the gateway has exited: restarting it in {again}"));
+            buffered_stdout::print_notice(
+                "sequor",
+                &format!("the gateway has exited: restarting it in {again}"),
+            );
             sleep(pause).await;
             match launch(&self.command, global) {
                 Ok(process) => self.process = process,
-                Err(failure) => buffered_stdout::notice("sequor", &failure.to_string()),
+                Err(failure) => buffered_stdout::print_notice("sequor", &failure.to_string()),
             }
         }
     }
@@ -172,8 +175,9 @@ async fn is_in_use(address: &str) -> bool {
 }
 
 fn launch(argv: &[OsString], global: &GlobalArgs) -> Result<Child, CliError> {
-    let mut command = Command::from(die_with_parent(argv, true).map_err(cannot("start the gateway"))?);
+    let mut command =
+        Command::from(command_with_death_signal(argv, true).map_err(cannot_error("start the gateway"))?);
     // Stdout is reserved for the cluster's single line of JSON.
     command.stdin(Stdio::null()).stdout(Stdio::null()).envs(logging::env_vars(global)?);
-    command.env_remove(KAFKA_LISTEN.1).kill_on_drop(true).spawn().map_err(cannot("start the gateway"))
+    command.env_remove(KAFKA_LISTEN.1).kill_on_drop(true).spawn().map_err(cannot_error("start the gateway"))
 }

@@ -8,7 +8,7 @@ use std::{ops::Range, time::Duration};
 use sequor_cli_common::{
     connection,
     exit_codes::CliError,
-    global_flags::{GlobalArgs, duration, number},
+    global_flags::{GlobalArgs, parse_duration, parse_number},
     terminal::{
         buffered_stdout::BufferedStdout,
         cluster_wait_notice::{self, WaitNoticeDelay},
@@ -50,16 +50,16 @@ pub(crate) struct IdsArgs {
     /// Name of the ID sequence, 1 to 255 bytes.
     name: String,
     /// Allocate N consecutive IDs, and print the first and the last one (inclusive). With --gapless, you may get fewer.
-    #[arg(long, value_name = "N", value_parser = number, conflicts_with = "action")]
+    #[arg(long, value_name = "N", value_parser = parse_number, conflicts_with = "action")]
     range: Option<u64>,
     /// Never allocate an ID below this one, for example because a table already has rows.
-    #[arg(long, value_name = "ID", value_parser = number, conflicts_with = "action")]
+    #[arg(long, value_name = "ID", value_parser = parse_number, conflicts_with = "action")]
     start: Option<u64>,
     /// Leave no gaps: reserve the IDs until you confirm them.
     #[arg(long, conflicts_with = "action")]
     gapless: bool,
     /// With --gapless: how long the IDs are reserved, from 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "1min", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "1min", value_parser = parse_duration)]
     #[arg(requires = "gapless", conflicts_with = "action")]
     ttl: Duration,
     /// Confirm that the reserved IDs have been used.
@@ -155,22 +155,32 @@ fn print_allocation(
     }
     // The fields depend only on the flags. If a range of one ID had one field, `seq` would count from 1 to that ID.
     let fields = [Some(ids.first.to_string()), args.range.map(|_| ids.last.to_string()), reservation];
-    output.line(&fields.into_iter().flatten().collect::<Vec<_>>().join(" "));
+    output.push_line(&fields.into_iter().flatten().collect::<Vec<_>>().join(" "));
 }
 
 fn print_audit(status: IdGeneratorStatus, format: IdsFormat, output: &mut BufferedStdout) {
-    let IdGeneratorStatus { start, next, reserved, free, verified, verified_from, .. } = status;
+    let IdGeneratorStatus {
+        start,
+        next,
+        reserved,
+        free,
+        verified_allocations: verified,
+        first_verified_id: verified_from,
+        ..
+    } = status;
     if format == IdsFormat::Json {
         let [reserved, free] = [reserved, free].map(|ranges| ranges.iter().map(RangeJson::new).collect());
         return output.push_json(&AuditJson { start, next, reserved, free, verified, verified_from });
     }
-    output.line(&format!("start     {start}"));
-    output.line(&format!("next      {next}"));
-    output.line(&match verified {
+    output.push_line(&format!("start     {start}"));
+    output.push_line(&format!("next      {next}"));
+    output.push_line(&match verified {
         0 => "verified  nothing: the key history has no allocation".to_owned(),
         _ => format!("verified  {} from ID {verified_from} on: no overlaps", format_count(verified, "range")),
     });
     for (state, ranges) in [("reserved", reserved), ("free", free)] {
-        ranges.into_iter().for_each(|ids| output.line(&format!("{state:<10}{}", format_range(ids, "ID"))));
+        ranges
+            .into_iter()
+            .for_each(|ids| output.push_line(&format!("{state:<10}{}", format_range(ids, "ID"))));
     }
 }

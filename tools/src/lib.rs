@@ -67,7 +67,7 @@ use sequor_cli_common::{
 
 /// Parses the command line, runs the command, and returns the exit code of the process.
 pub fn main() -> ExitCode {
-    prepare_for_brokers();
+    prepare_broker_logging();
     let cli = match cli::parse() {
         Ok(cli) => cli,
         // Nagios would interpret the exit code for a usage error as "critical", so `check` uses another code.
@@ -80,7 +80,7 @@ pub fn main() -> ExitCode {
 }
 
 /// Sets up logging for a process that may run brokers. Call it before [`run_program`].
-pub fn prepare_for_brokers() {
+pub fn prepare_broker_logging() {
     set_exit_hook(flush_before_exit);
     LogDedupOverrides { never_deduplicated: STATE_LOG_TARGETS, deduplicated_at_info: CONNECTION_LOG_TARGETS }
         .install();

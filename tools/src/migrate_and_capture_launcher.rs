@@ -4,7 +4,7 @@ use crate::command_line::external_subcommands::ExternalSubcommand;
 
 /// The external subcommand that runs schema migrations.
 pub(crate) const MIGRATE: ExternalSubcommand =
-    ExternalSubcommand { program: "sequor-migrate", source: "tools/migrate", purpose: "runs migrations" };
+    ExternalSubcommand { program: "sequor-migrate", source_dir: "tools/migrate", purpose: "runs migrations" };
 
 /// The text that `sequor help migrate` prints after the flags.
 pub(crate) const MIGRATE_HELP: &str = "\
@@ -18,7 +18,7 @@ Examples:
 /// The external subcommand for change data capture (CDC).
 pub(crate) const CAPTURE: ExternalSubcommand = ExternalSubcommand {
     program: "sequor-capture",
-    source: "tools/capture",
+    source_dir: "tools/capture",
     purpose: "captures the changes of a PostgreSQL database",
 };
 

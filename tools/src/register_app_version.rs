@@ -6,7 +6,7 @@ use std::{ffi::OsString, time::Duration};
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
-    global_flags::{GlobalArgs, session_ttl},
+    global_flags::{GlobalArgs, parse_session_ttl},
     signals::ShutdownSignalListener,
     terminal::{
         buffered_stdout,
@@ -37,7 +37,7 @@ pub(crate) struct InstanceArgs {
     version: Option<u64>,
 
     /// How long migrations wait for this instance when its machine or connection dies: from 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = session_ttl)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_session_ttl)]
     ttl: Duration,
 
     #[command(flatten)]
@@ -57,19 +57,20 @@ pub(crate) async fn run(args: InstanceArgs, global: &GlobalArgs) -> Result<(), C
     let Some(version) = args.version else {
         let versions =
             cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, async {
-                Ok(migrator.versions().await?)
+                Ok(migrator.running_app_versions().await?)
             })
             .await?;
         let lines = versions.iter().map(|(version, count)| format!("version {version}: {count}\n"));
         return buffered_stdout::print(&lines.collect::<String>());
     };
     let mut interruptions = ShutdownSignalListener::listen()?;
-    let register = args.wait.limit(async { Ok(migrator.instance(version, args.ttl).await?) });
+    let register =
+        args.wait.with_timeout(async { Ok(migrator.register_app_instance(version, args.ttl).await?) });
     let lease =
         cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, register).await?;
     let command = (args.supervision.command(&args.command), global);
     match supervisor::run_under_lease((client, lease.validity()), command, &mut interruptions, lease.revoke()).await {
-        Err(failure) if failure == supervisor::lock_lost() => Err(CliExitCode::Precondition.because(
+        Err(failure) if failure == supervisor::lock_lost_error() => Err(CliExitCode::Precondition.with_message(
             "the command was terminated: the lease of this instance was not renewed, so migrations no longer wait \
              for this application version",
         )),

@@ -10,7 +10,7 @@ fn run_as(cluster: &Cluster, client: &str, args: &[&str]) -> Output {
     sequor().arg("--context").arg(context).args(args).current_dir(cluster.path(".")).output().unwrap()
 }
 
-fn code_as(cluster: &Cluster, client: &str, args: &[&str]) -> i32 {
+fn exit_code_as(cluster: &Cluster, client: &str, args: &[&str]) -> i32 {
     run_as(cluster, client, args).status.code().unwrap()
 }
 
@@ -61,21 +61,21 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
     }
     let others: Vec<_> = COMMANDS.iter().map(|(rule, _)| *rule).filter(|rule| *rule != "admin").collect();
     for (rule, args) in COMMANDS {
-        assert_eq!(code_as(&cluster, "billing", args), 6, "{args:?} without a rule");
+        assert_eq!(exit_code_as(&cluster, "billing", args), 6, "{args:?} without a rule");
         // Skip rules that also imply the rule under test.
         let is_unrelated = |other: &&&str| {
-            cluster.ok(&["access", "grant", "shipping", other]);
+            cluster.run_ok(&["access", "grant", "shipping", other]);
             let is_allowed = cluster.run(&["access", "explain", "shipping", rule]).status.success();
-            cluster.ok(&["access", "revoke", "shipping", "--all"]);
+            cluster.run_ok(&["access", "revoke", "shipping", "--all"]);
             !(is_allowed || rule == "lock deploy" && other.starts_with("lock"))
         };
         let others: Vec<_> = others.iter().filter(is_unrelated).copied().collect();
-        cluster.ok(&["access", "grant", "shipping", &others.join(",")]);
+        cluster.run_ok(&["access", "grant", "shipping", &others.join(",")]);
         let rejected = run_as(&cluster, "shipping", args);
         assert_eq!(rejected.status.code(), Some(6), "{args:?} with {others:?}: {rejected:?}");
         let stderr = String::from_utf8(rejected.stderr).unwrap();
         assert!(stderr.contains("sequor access grant shipping '"), "{stderr}");
-        cluster.ok(&["access", "revoke", "shipping", "--all"]);
+        cluster.run_ok(&["access", "revoke", "shipping", "--all"]);
 
         // The rule that `explain` names is sufficient.
         let explained = cluster.run(&[&["access", "explain", "billing", "--"], args].concat());
@@ -95,10 +95,10 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
                 rule
             }
         };
-        cluster.ok(&["access", "grant", "billing", rule]);
+        cluster.run_ok(&["access", "grant", "billing", rule]);
         let done = run_as(&cluster, "billing", args);
         assert!(done.status.success(), "{args:?} with `{rule}`: {done:?}");
-        cluster.ok(&["access", "revoke", "billing", "--all"]);
+        cluster.run_ok(&["access", "revoke", "billing", "--all"]);
     }
 
     // Granting or revoking rules must fail or warn if the client's resulting access would differ from what the
@@ -117,54 +117,55 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
     let all_keys = cluster.run(&["access", "grant", "billing", "read keys:*"]);
     let stderr = String::from_utf8(all_keys.stderr).unwrap();
     assert!(stderr.ends_with(": write `read keys:`\n"), "{stderr}");
-    cluster.ok(&["access", "grant", "billing", "group mail, read log"]);
+    cluster.run_ok(&["access", "grant", "billing", "group mail, read log"]);
     let revoked = cluster.run(&["access", "revoke", "billing", "read log"]);
     let stderr = String::from_utf8(revoked.stderr).unwrap();
     assert!(stderr.contains("billing still has `read log` through `group mail`"), "{stderr}");
-    cluster.ok(&["access", "revoke", "billing", "--all"]);
+    cluster.run_ok(&["access", "revoke", "billing", "--all"]);
 
     // If a quota prevents a client from acquiring a lock, the error names the quota, not other holders.
-    cluster.ok(&["access", "grant", "billing", "lock deploy, limit leases:1"]);
+    cluster.run_ok(&["access", "grant", "billing", "lock deploy, limit leases:1"]);
     let limited = run_as(&cluster, "billing", &["--request-timeout", "5s", "lock", "deploy", "--", "true"]);
     let stderr = String::from_utf8(limited.stderr).unwrap();
     assert_eq!(limited.status.code(), Some(4), "{stderr}");
     assert!(stderr.contains("`limit leases:1`") && !stderr.contains("other clients are waiting"), "{stderr}");
-    cluster.ok(&["access", "revoke", "billing", "--all"]);
+    cluster.run_ok(&["access", "revoke", "billing", "--all"]);
 
     // The rules survive a leader change and a restart of all brokers.
-    cluster.ok(&["access", "grant", "billing", "write keys:invoices/, read log"]);
+    cluster.run_ok(&["access", "grant", "billing", "write keys:invoices/, read log"]);
     let (allowed, rejected) = (["kv", "put", "invoices/2", "open"], ["kv", "put", "orders/2", "open"]);
     let assert_rules_apply = |cluster: &Cluster| {
-        assert_eq!(code_as(cluster, "billing", &allowed), 0);
-        assert_eq!(code_as(cluster, "billing", &rejected), 6);
+        assert_eq!(exit_code_as(cluster, "billing", &allowed), 0);
+        assert_eq!(exit_code_as(cluster, "billing", &rejected), 6);
     };
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     cluster.kill(leader);
     assert_rules_apply(&cluster);
     cluster.launch(leader);
     cluster.wait_until_converged();
     cluster.restart_all([0, 1, 2]);
     assert_rules_apply(&cluster);
-    let listed = String::from_utf8(cluster.ok(&["access", "list", "-o", "json"])).unwrap();
+    let listed = String::from_utf8(cluster.run_ok(&["access", "list", "-o", "json"])).unwrap();
     assert_eq!(listed.lines().count(), 2, "{listed}");
     assert!(listed.contains(r#"{"client":"billing","rule":"write keys:invoices/"}"#), "{listed}");
 
     // The audit log survives restarts too. It has each change once, with the client that made it.
-    cluster.ok(&["access", "grant", "ops", "admin"]);
+    cluster.run_ok(&["access", "grant", "ops", "admin"]);
     let created =
         sequor().args(["certs", "add-client"]).arg(cluster.path("made")).arg("ops").output().unwrap();
     assert!(created.status.success(), "{created:?}");
-    assert_eq!(code_as(&cluster, "ops", &["access", "revoke", "billing", "read log"]), 0);
-    let newest = String::from_utf8(cluster.ok(&["access", "history", "--limit", "2", "-o", "json"])).unwrap();
+    assert_eq!(exit_code_as(&cluster, "ops", &["access", "revoke", "billing", "read log"]), 0);
+    let newest =
+        String::from_utf8(cluster.run_ok(&["access", "history", "--limit", "2", "-o", "json"])).unwrap();
     let changes: Vec<_> =
         newest.lines().map(|line| line.split_once(r#","client":"#).expect("each has a client").1).collect();
     let given = r#""admin","change":"rule granted","target":"ops: admin","impersonator":null}"#;
     let taken = r#""ops","change":"rule revoked","target":"billing: read log","impersonator":null}"#;
     assert_eq!(changes, [given, taken]);
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     cluster.kill(leader);
     let since = ["access", "history", "--since", "1h", "-o", "json"];
-    let all = String::from_utf8(cluster.ok(&since)).unwrap();
+    let all = String::from_utf8(cluster.run_ok(&since)).unwrap();
     assert!(all.ends_with(&newest), "{all}");
     let once = all
         .lines()
@@ -177,7 +178,7 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
     let created =
         sequor().args(["certs", "add-client"]).arg(cluster.path("made")).arg("admin").output().unwrap();
     assert!(created.status.success(), "{created:?}");
-    assert_eq!(code_as(&cluster, "admin", &["access", "list"]), 0);
+    assert_eq!(exit_code_as(&cluster, "admin", &["access", "list"]), 0);
 }
 
 #[test]
@@ -193,14 +194,14 @@ fn client_with_topic_rules_reads_and_consumes_only_its_topic() {
             .status
             .success()
     );
-    cluster.ok(&["access", "grant", "shop", "read topic:orders/*, topic-group billing"]);
+    cluster.run_ok(&["access", "grant", "shop", "read topic:orders/*, topic-group billing"]);
     for topic in ["orders/eu", "salaries"] {
         assert_eq!(cluster.run_with_input(&["append", "--topic", topic], b"1\n").0, 0);
     }
     for (source, code) in [(&["--topic", "orders/eu"][..], 0), (&["--topic", "salaries"], 6), (&[], 6)] {
-        assert_eq!(code_as(&cluster, "shop", &[&["tail"], source].concat()), code, "{source:?}");
+        assert_eq!(exit_code_as(&cluster, "shop", &[&["tail"], source].concat()), code, "{source:?}");
         let consume = [&["consumer", "run", "billing", "--until-end"], source, &ACK].concat();
-        assert_eq!(code_as(&cluster, "shop", &consume), code, "{source:?}");
-        cluster.ok(&["consumer", "delete", "billing", "--yes"]);
+        assert_eq!(exit_code_as(&cluster, "shop", &consume), code, "{source:?}");
+        cluster.run_ok(&["consumer", "delete", "billing", "--yes"]);
     }
 }

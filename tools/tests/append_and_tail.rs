@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::cluster::{
     Cluster,
     append_process::{AppendProcess, Input, append, assert_log_is},
-    is_ignored, paste, sequor, shell_exit_code, wait_for,
+    is_signal_ignored, run_suggested_line, sequor, shell_exit_code, wait_for,
 };
 
 fn json_lines(text: &[u8]) -> Vec<Value> {
@@ -43,7 +43,7 @@ fn every_input_comes_back_byte_for_byte() {
             input,
         );
         assert_eq!(code, 0, "{stderr}");
-        let tailed = cluster.ok(&["tail", "--from", &start.to_string(), "-o", "raw"]);
+        let tailed = cluster.run_ok(&["tail", "--from", &start.to_string(), "-o", "raw"]);
         assert!(tailed == *input, "input {number} came back as {} bytes, not {}", tailed.len(), input.len());
         start += input.split_inclusive(|byte| *byte == b'\n').count();
     }
@@ -93,7 +93,7 @@ fn tail_starts_and_ends_at_the_requested_offsets() {
     let cluster = Cluster::start();
     let lines: String = (0..100).map(|number| format!("{number}\n")).collect();
     assert_eq!(append(&cluster, &["--producer", "p", "--batch", "7"], lines.as_bytes()).0, 0);
-    let tail = |args: &[&str]| String::from_utf8(cluster.ok(&[&["tail"], args].concat())).unwrap();
+    let tail = |args: &[&str]| String::from_utf8(cluster.run_ok(&[&["tail"], args].concat())).unwrap();
     assert_eq!(tail(&[]), "90\n91\n92\n93\n94\n95\n96\n97\n98\n99\n", "the newest ten");
     for newest in [&["-n", "3"][..], &["-3"], &["-n3"], &["--count", "3"], &["--from", "-3"], &["--from=-3"]]
     {
@@ -119,7 +119,7 @@ fn tail_starts_and_ends_at_the_requested_offsets() {
         );
     }
 
-    let printed = json_lines(&cluster.ok(&["tail", "--from", "42", "-n", "1", "-o", "json"]));
+    let printed = json_lines(&cluster.run_ok(&["tail", "--from", "42", "-n", "1", "-o", "json"]));
     let timestamp = printed[0]["timestamp"].as_i64().unwrap();
     assert!(timestamp > 1_700_000_000_000, "milliseconds since 1970");
     let expected = json!({ "offset": 42, "producer": "p", "sequence": 42, "timestamp": timestamp, "key": null,
@@ -135,13 +135,15 @@ fn tail_filters_by_producer_and_key_prefix() {
         assert_eq!(appended.0, 0, "{}", appended.2);
     }
     let tail = |args: &[&str]| {
-        String::from_utf8(cluster.ok(&[&["tail", "--from", "0"], args].concat())).unwrap().replace('\n', " ")
+        String::from_utf8(cluster.run_ok(&[&["tail", "--from", "0"], args].concat()))
+            .unwrap()
+            .replace('\n', " ")
     };
     assert_eq!(tail(&["--producer", "p"]), "1 2 3 6 ");
     assert_eq!(tail(&["--key", "a"]), "1 3 4 6 ");
     assert_eq!(tail(&["--key", "a", "--producer", "p", "-n", "2"]), "1 3 ");
     assert_eq!(tail(&["--producer", "q", "--key", "c"]), "");
-    assert_eq!(cluster.ok(&["tail", "--key", "a", "--from", "-4"]), b"1\n3\n4\n6\n");
+    assert_eq!(cluster.run_ok(&["tail", "--key", "a", "--from", "-4"]), b"1\n3\n4\n6\n");
     let unknown = cluster.run(&["tail", "--producer", "nobody"]);
     let message = String::from_utf8_lossy(&unknown.stderr);
     assert_eq!(unknown.status.code(), Some(3), "{message}");
@@ -156,7 +158,8 @@ fn tail_starts_at_a_timestamp() {
     let moment = SystemTime::now() + Duration::from_millis(2);
     wait_for("the moment", || (SystemTime::now() > moment).then_some(()));
     assert_eq!(append(&cluster, &["--producer", "p"], b"before\nafter\nlast\n").0, 0);
-    let tail = |args: &[&str]| String::from_utf8(cluster.ok(&[&["tail", "--since"], args].concat())).unwrap();
+    let tail =
+        |args: &[&str]| String::from_utf8(cluster.run_ok(&[&["tail", "--since"], args].concat())).unwrap();
     let moment = humantime::format_rfc3339_millis(moment).to_string();
     assert_eq!(tail(&[&moment]), "after\nlast\n");
     assert_eq!(tail(&[&moment, "-n", "1"]), "after\n");
@@ -169,7 +172,7 @@ fn tail_starts_at_a_timestamp() {
 #[test]
 fn tail_follow_prints_new_records() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let mut tail =
         cluster.command(&["tail", "-f", "--from", "0", "-n", "2"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(tail.stdout.take().unwrap()).lines();
@@ -186,8 +189,12 @@ fn records_of_several_inputs_stay_separate_without_trailing_newlines() {
     for input in [&br#"{"id":1}"#[..], br#"{"id":2}"#] {
         assert_eq!(append(&cluster, &[], input).0, 0);
     }
-    assert_eq!(cluster.ok(&["tail"]), b"{\"id\":1}\n{\"id\":2}\n");
-    assert_eq!(cluster.ok(&["tail", "-o", "raw"]), b"{\"id\":1}\n{\"id\":2}", "the last one as it was given");
+    assert_eq!(cluster.run_ok(&["tail"]), b"{\"id\":1}\n{\"id\":2}\n");
+    assert_eq!(
+        cluster.run_ok(&["tail", "-o", "raw"]),
+        b"{\"id\":1}\n{\"id\":2}",
+        "the last one as it was given"
+    );
 
     // A line-based reader gets the newest record before the next one exists.
     let command = cluster.command(&["tail", "-f", "-1"]).stdout(Stdio::piped()).spawn();
@@ -245,7 +252,7 @@ impl Drop for KillOnDrop {
 #[test]
 fn append_writes_all_lines_even_if_its_stdout_is_closed() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let mut child = cluster
         .command(&["append", "--producer", "p", "--batch", "1", "-o", "json"])
         .stdin(Stdio::piped())
@@ -272,7 +279,7 @@ fn opening_a_producer_fences_the_previous_writer() {
     first.wait_for_offset(2);
     let (code, _, stderr) = append(&cluster, &["--producer", "p"], b"a\nb\nc\n");
     assert_eq!(code, 0, "{stderr}");
-    let stderr = first.fail(3);
+    let stderr = first.expect_failure(3);
     assert!(stderr.contains("fenced"), "{stderr}");
     assert_log_is(&cluster, b"a\nb\nc\n");
 }
@@ -280,14 +287,14 @@ fn opening_a_producer_fences_the_previous_writer() {
 #[test]
 fn broker_transfers_leadership_and_exits_cleanly_on_sigterm() {
     let mut cluster = Cluster::start();
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     assert_eq!(append(&cluster, &["--producer", "p"], b"a\n").0, 0);
-    let mut child = cluster.take(leader);
+    let mut child = cluster.take_process(leader);
     let kill_status = Command::new("kill").args(["-TERM", &child.id().to_string()]).status().unwrap();
     assert!(kill_status.success());
     let status = wait_for("the broker to exit", || child.try_wait().unwrap());
-    assert_eq!(status.code(), Some(0), "{}", cluster.logs());
-    assert_ne!(cluster.leader(), leader);
+    assert_eq!(status.code(), Some(0), "{}", cluster.broker_log_tails());
+    assert_ne!(cluster.wait_for_leader(), leader);
     assert_eq!(append(&cluster, &["--producer", "p"], b"a\nb\n").0, 0);
     assert_log_is(&cluster, b"a\nb\n");
 }
@@ -312,7 +319,11 @@ fn quickstart_verifies_exactly_once() {
         .lines()
         .find(|line| line.contains("append --producer"))
         .expect("the output has a command to paste");
-    assert_eq!(paste(command).status.code(), Some(4), "the cluster is found, and does not run: {command}");
+    assert_eq!(
+        run_suggested_line(command).status.code(),
+        Some(4),
+        "the cluster is found, and does not run: {command}"
+    );
 
     let short = dir.path().join("short");
     fs::write(&short, "a\nb\n").unwrap();
@@ -339,7 +350,7 @@ fn quickstart_runs_to_the_end_even_if_its_stdout_is_closed() {
 #[test]
 fn interrupted_quickstart_leaves_no_files() {
     for (signal, code) in [("-INT", 130), ("-TERM", 143), ("-HUP", 129)] {
-        if is_ignored(code - 128) {
+        if is_signal_ignored(code - 128) {
             continue;
         }
         let dir = tempfile::tempdir().unwrap();

@@ -12,7 +12,7 @@
 use crate::cluster::{
     Cluster,
     append_process::{AppendProcess, Input, assert_log_is, write},
-    env_or,
+    env_number_or,
 };
 
 /// Lines per batch. It is small, so that many batches are in flight.
@@ -38,15 +38,15 @@ fn awkward_input(lines: u64) -> Input {
 
 #[test]
 fn append_is_exactly_once_despite_repeated_leader_and_client_kills() {
-    let kills = env_or("SEQUOR_TEST_KILLS", 4);
-    let input = awkward_input(env_or("SEQUOR_TEST_LINES", 20_000));
-    let portion = input.lines() / (kills + 1);
+    let kills = env_number_or("SEQUOR_TEST_KILLS", 4);
+    let input = awkward_input(env_number_or("SEQUOR_TEST_LINES", 20_000));
+    let portion = input.line_count() / (kills + 1);
     let mut cluster = Cluster::start();
     let mut append = AppendProcess::start(&cluster, "import/1", BATCH, &input);
     for kill in 0..kills {
-        let leader = cluster.leader();
+        let leader = cluster.wait_for_leader();
         append.feed(portion * (kill + 1));
-        if append.end == 0 {
+        if append.acked_end_offset == 0 {
             // A newly started `append` may print no acknowledgement, if the log already has all the input fed so far.
             // So wait on the cluster instead.
             cluster.wait_for_offset(portion * kill + 1);
@@ -75,17 +75,17 @@ fn append_is_exactly_once_despite_repeated_leader_and_client_kills() {
     assert!(again.status.success(), "{again:?}");
     assert_eq!(again.stdout, b"", "another run writes nothing");
     let stderr = String::from_utf8_lossy(&again.stderr).into_owned();
-    assert!(stderr.contains(&format!("{} lines were already there", input.lines())), "{stderr}");
+    assert!(stderr.contains(&format!("{} lines were already there", input.line_count())), "{stderr}");
     assert_log_is(&cluster, &input.bytes);
 }
 
 #[test]
 fn acknowledged_records_survive_killing_all_brokers_under_load() {
-    let rounds = env_or("SEQUOR_TEST_ROUNDS", 3);
-    let input = awkward_input(env_or("SEQUOR_TEST_LINES", 20_000));
-    let portion = input.lines() / (rounds + 1);
+    let rounds = env_number_or("SEQUOR_TEST_ROUNDS", 3);
+    let input = awkward_input(env_number_or("SEQUOR_TEST_LINES", 20_000));
+    let portion = input.line_count() / (rounds + 1);
     let mut cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let mut append = AppendProcess::start(&cluster, "import/1", BATCH, &input);
     for round in 0..rounds {
         append.feed(portion * (round + 1));
@@ -97,7 +97,7 @@ fn acknowledged_records_survive_killing_all_brokers_under_load() {
             order.reverse();
         }
         cluster.restart_all(order);
-        let acknowledged = append.end;
+        let acknowledged = append.acked_end_offset;
         cluster.wait_until_converged();
         let end = cluster.status()[0]["end_offset"].as_u64().unwrap();
         assert!(end >= acknowledged, "acknowledged up to offset {acknowledged}, the log ends at {end}");

@@ -14,29 +14,38 @@ use crate::cluster::{
 };
 
 /// Encodes records with length prefixes.
-fn framed(records: &[&[u8]]) -> Vec<u8> {
+fn encode_length_prefixed(records: &[&[u8]]) -> Vec<u8> {
     records.iter().flat_map(|record| [&(record.len() as u32).to_be_bytes()[..], record].concat()).collect()
 }
 
 /// Returns the raw output of `tail` from an offset on.
 fn tail_raw(cluster: &Cluster, from: &str, framing: &[&str]) -> Vec<u8> {
-    cluster.ok(&[&["tail", "--from", from, "-o", "raw"], framing].concat())
+    cluster.run_ok(&[&["tail", "--from", from, "-o", "raw"], framing].concat())
 }
 
 fn json_lines(text: &str) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-fn json(cluster: &Cluster) -> Vec<Value> {
-    json_lines(&String::from_utf8(cluster.ok(&["tail", "--from", "0", "-o", "json"])).unwrap())
+fn tail_json(cluster: &Cluster) -> Vec<Value> {
+    json_lines(&String::from_utf8(cluster.run_ok(&["tail", "--from", "0", "-o", "json"])).unwrap())
 }
 
 #[test]
 fn input_round_trips_byte_for_byte_in_every_framing() {
     let cluster = Cluster::start();
     let big = [b'x'; 300_000];
-    let binary =
-        framed(&[b"", b"a\nb", b"\0\xff:", b":", b"k:v:w\n", b"none", &big, b"\xe2\x86\x92", b"end"]);
+    let binary = encode_length_prefixed(&[
+        b"",
+        b"a\nb",
+        b"\0\xff:",
+        b":",
+        b"k:v:w\n",
+        b"none",
+        &big,
+        b"\xe2\x86\x92",
+        b"end",
+    ]);
     let lines: &[u8] = b"k:v\n:v\nk:\nk:v:w\nnone\n\n\0:\xff\nlast:without line feed";
     let framings: [(&[&str], &[u8]); 5] = [
         (&["--length-prefixed"], &binary),
@@ -71,7 +80,8 @@ fn rerun_with_a_different_key_is_rejected() {
     let cluster = Cluster::start();
     let args = ["--producer", "p", "--key-separator", ":"];
     assert_eq!(append(&cluster, &args, b"a:1\n:2\n3\n").0, 0);
-    let expected: Vec<_> = json(&cluster).iter().map(|r| (r["key"].clone(), r["value"].clone())).collect();
+    let expected: Vec<_> =
+        tail_json(&cluster).iter().map(|r| (r["key"].clone(), r["value"].clone())).collect();
     assert_eq!(expected, [("a".into(), "1".into()), ("".into(), "2".into()), (Value::Null, "3".into())]);
     for verify in [&[][..], &["--verify"]] {
         for (input, line) in [(&b"b:1\n:2\n3\n"[..], 1), (b"a:1\n2\n3\n", 2), (b"a:1\n:2\n:3\n", 3)] {
@@ -88,7 +98,7 @@ fn rerun_with_a_different_key_is_rejected() {
 #[test]
 fn truncated_binary_input_is_appended_up_to_the_last_complete_record() {
     let cluster = Cluster::start();
-    let whole = framed(&[b"one", b"two two", b"three"]);
+    let whole = encode_length_prefixed(&[b"one", b"two two", b"three"]);
     let args = ["--producer", "p", "--length-prefixed", "--batch", "1"];
     for (cut, message) in [
         (2, "within record 3: it starts at byte 18 and has 3 bytes of 5. Nothing of it was sent"),
@@ -98,13 +108,16 @@ fn truncated_binary_input_is_appended_up_to_the_last_complete_record() {
         let (code, _, stderr) = append(&cluster, &args, &whole[..whole.len() - cut]);
         assert_eq!(code, 1, "{stderr}");
         assert!(stderr.contains(message), "{message} is not in {stderr}");
-        assert_eq!(tail_raw(&cluster, "0", &["--length-prefixed"]), framed(&[b"one", b"two two"]));
+        assert_eq!(
+            tail_raw(&cluster, "0", &["--length-prefixed"]),
+            encode_length_prefixed(&[b"one", b"two two"])
+        );
     }
     let (code, _, stderr) = append(&cluster, &args, &whole);
     assert_eq!(code, 0, "{stderr}");
     assert!(stderr.contains("2 records were already there; appended 1 "), "{stderr}");
     assert_eq!(tail_raw(&cluster, "0", &["--length-prefixed"]), whole);
-    let shorter = append(&cluster, &args, &framed(&[b"one"]));
+    let shorter = append(&cluster, &args, &encode_length_prefixed(&[b"one"]));
     assert_eq!(shorter.0, 3);
     assert!(shorter.2.contains("ends after 1 record, but"), "{}", shorter.2);
 }
@@ -135,7 +148,7 @@ fn verify_detects_changes_older_than_the_newest_batches() {
     let (code, _, stderr) = append(&cluster, &[&args[..], &["--verify"]].concat(), input(59).as_bytes());
     assert_eq!(code, 3, "{stderr}");
     assert!(stderr.contains("ends after 59 lines, but producer \"p\" has written 60"), "{stderr}");
-    assert_eq!(json(&cluster).len(), 64, "nothing was written");
+    assert_eq!(tail_json(&cluster).len(), 64, "nothing was written");
 
     let (code, _, stderr) = append(&cluster, &[&args[..], &["--verify"]].concat(), input(62).as_bytes());
     assert_eq!(code, 0, "{stderr}");
@@ -159,7 +172,7 @@ fn continue_appends_after_the_producers_last_record() {
     }
     assert_log_is(&cluster, b"a\nb\nc\na\n");
     let sequences: Vec<_> =
-        json(&cluster).iter().map(|record| record["sequence"].as_u64().unwrap()).collect();
+        tail_json(&cluster).iter().map(|record| record["sequence"].as_u64().unwrap()).collect();
     assert_eq!(sequences, [0, 1, 2, 3]);
     let (code, _, stderr) = append(&cluster, &["--producer", "p", "--verify"], b"a\nb\nc\na\nd\n");
     assert_eq!(code, 0, "the sequence numbers form one stream, regardless of the mode: {stderr}");
@@ -235,7 +248,7 @@ fn continue_with_an_unknown_outcome_explains_how_to_resolve_it() {
         cluster.launch(broker);
     }
     cluster.wait_until_converged();
-    let output = String::from_utf8(cluster.ok(&["producer", "show", "p"])).unwrap();
+    let output = String::from_utf8(cluster.run_ok(&["producer", "show", "p"])).unwrap();
     assert!(output.contains("sequence number 2, starting at offset 2, by epoch 2"), "{output}");
     assert_log_is(&cluster, b"before\nfirst\nsecond\n");
 }
@@ -269,13 +282,17 @@ fn each_run_without_a_producer_uses_its_own_session() {
         assert!(!stderr.contains("already there"), "an anonymous producer has no earlier records: {stderr}");
         assert!(stderr.contains("anonymous producer #"), "{stderr}");
     }
-    assert_eq!(cluster.ok(&["tail"]), b"a\nb\na\nb\n");
-    let tailed = json(&cluster);
+    assert_eq!(cluster.run_ok(&["tail"]), b"a\nb\na\nb\n");
+    let tailed = tail_json(&cluster);
     let producers: Vec<_> = tailed.iter().map(|record| record["producer"].as_str().unwrap()).collect();
     assert_eq!(producers[0], producers[1]);
     assert_ne!(producers[1], producers[2], "the second run is another session");
     assert!(producers[0].starts_with('#'), "an anonymous producer has an id and no name: {producers:?}");
-    assert_eq!(cluster.ok(&["producer", "list", "-o", "json"]), b"", "anonymous producers are not listed");
+    assert_eq!(
+        cluster.run_ok(&["producer", "list", "-o", "json"]),
+        b"",
+        "anonymous producers are not listed"
+    );
     for flag in ["--verify", "--continue"] {
         let (code, _, stderr) = append(&cluster, &[flag], b"a\n");
         assert_eq!(code, 2, "{flag} is about what a producer wrote before: {stderr}");
@@ -316,7 +333,7 @@ fn compressed_batches_round_trip_and_match_an_uncompressed_rerun() {
         append(&cluster, &["--producer", "p", "--compress", "lz4", "--batch", "1000"], &input);
     assert_eq!(code, 0, "{stderr}");
     assert!(tail_raw(&cluster, "0", &[]) == input);
-    let tailed = cluster.ok(&["tail", "--from", "4321", "-n", "2"]);
+    let tailed = cluster.run_ok(&["tail", "--from", "4321", "-n", "2"]);
     let lines: Vec<&[u8]> = input.split_inclusive(|byte| *byte == b'\n').collect();
     assert_eq!(tailed, lines[4321..4323].concat());
     for verify in [&[][..], &["--verify"]] {
@@ -343,7 +360,7 @@ fn tail_finds_the_newest_records_of_a_producer_anywhere_in_the_log() {
         (&["--key", "a", "-n", "1"], "3\n"),
         (&["--producer", "mine", "--from", "start", "-n", "1"], "1\n"),
     ] {
-        let printed = cluster.ok(&[&["tail"], flags].concat());
+        let printed = cluster.run_ok(&[&["tail"], flags].concat());
         assert_eq!(String::from_utf8(printed).unwrap(), expected, "{flags:?}");
     }
 }
@@ -358,7 +375,7 @@ fn trailing_newline_in_the_producer_variable_is_ignored() {
         let output = append.env("SEQUOR_PRODUCER", name).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }
-    assert_eq!(json(&cluster).len(), 1);
+    assert_eq!(tail_json(&cluster).len(), 1);
 }
 
 #[test]
@@ -427,7 +444,7 @@ fn missing_appends_late_lines_exactly_once() {
     }
     assert_log_is(&cluster, b"1\n3\n5\n2\n4\n5\n");
 
-    cluster.ok(&["trim", "--before", "2", "--yes"]);
+    cluster.run_ok(&["trim", "--before", "2", "--yes"]);
     let (code, _, stderr) = append(&cluster, &missing, b"0\n1\n2\n3\n3.5\n3.7\n4\n5\n5\n");
     assert!(code == 3 && stderr.contains("no longer holds the first 2 records"), "{stderr}");
     let (code, _, stderr) = append(&cluster, &missing, b"1\n2\n3\n4\n5\n5.5\n5\n6\n");

@@ -5,7 +5,7 @@ use std::{
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
 };
 
-use crate::cluster::{Cluster, append_process::append, is_ignored, shell_exit_code, wait_for};
+use crate::cluster::{Cluster, append_process::append, is_signal_ignored, shell_exit_code, wait_for};
 
 /// A running `append` whose input the test writes. It is killed when dropped.
 struct RunningAppend {
@@ -46,7 +46,7 @@ impl RunningAppend {
         assert!(ack.contains(r#""records":1,"#), "{ack}");
     }
 
-    fn send(&self, signal: &str) {
+    fn send_signal(&self, signal: &str) {
         let id = self.child.id().to_string();
         assert!(Command::new("kill").args([signal, &id]).status().unwrap().success());
     }
@@ -71,7 +71,7 @@ impl Drop for RunningAppend {
 }
 
 fn read_log(cluster: &Cluster) -> String {
-    String::from_utf8(cluster.ok(&["tail", "--from", "0"])).unwrap()
+    String::from_utf8(cluster.run_ok(&["tail", "--from", "0"])).unwrap()
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn interrupted_append_writes_what_it_read_and_reports_its_progress() {
     let signals = [("-INT", 130, "SIGINT"), ("-TERM", 143, "SIGTERM"), ("-HUP", 129, "SIGHUP")];
     let mut all = String::new();
     for (signal, code, name) in signals {
-        if is_ignored(code - 128) {
+        if is_signal_ignored(code - 128) {
             continue;
         }
         let mut running =
@@ -88,7 +88,7 @@ fn interrupted_append_writes_what_it_read_and_reports_its_progress() {
         running.append("a\n");
         running.append("b\n");
         running.write("half a line");
-        running.send(signal);
+        running.send_signal(signal);
         let (ended, stderr) = running.wait();
         assert_eq!(ended, i32::try_from(code).ok(), "{stderr}");
         for expected in ["only the lines up to 2 are known to be written. Run the same command again", name] {
@@ -118,7 +118,7 @@ fn interrupted_append_warns_if_rerunning_it_would_duplicate_records() {
         "Running the same command again would",
     ];
     for (running, expected) in [rest, session].into_iter().zip(expected) {
-        running.send("-TERM");
+        running.send_signal("-TERM");
         let (code, stderr) = running.wait();
         assert_eq!(code, Some(143), "{stderr}");
         assert!(stderr.contains(expected) && stderr.contains("SIGTERM"), "{stderr}");
@@ -127,7 +127,7 @@ fn interrupted_append_warns_if_rerunning_it_would_duplicate_records() {
 
 #[test]
 fn first_signal_waits_for_batches_in_flight_and_the_second_exits_at_once() {
-    if is_ignored(2) {
+    if is_signal_ignored(2) {
         return;
     }
     let mut cluster = Cluster::start();
@@ -135,11 +135,11 @@ fn first_signal_waits_for_batches_in_flight_and_the_second_exits_at_once() {
     running.append("a\n");
     cluster.kill_all();
     running.send_without_ack(["b\n", "c\n"]);
-    running.send("-INT");
+    running.send_signal("-INT");
     let mut expected = String::new();
     BufReader::new(running.child.stderr.as_mut().unwrap()).read_line(&mut expected).unwrap();
     assert!(expected.contains("Ctrl-C again"), "{expected}");
-    running.send("-TERM");
+    running.send_signal("-TERM");
     let (code, stderr) = running.wait();
     assert_eq!(code, Some(143), "{stderr}");
     assert!(
@@ -159,8 +159,8 @@ fn signals_ignored_by_the_parent_stay_ignored() {
         .args(plain.get_args());
     let mut running = RunningAppend::start(ignoring);
     running.append("a\n");
-    running.send("-INT");
-    running.send("-HUP");
+    running.send_signal("-INT");
+    running.send_signal("-HUP");
     running.append("b\n");
     running.input = None;
     let (code, stderr) = running.wait();

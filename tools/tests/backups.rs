@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::cluster::{
     Cluster,
     append_process::{AppendProcess, Input, append, assert_log_is},
-    free_listen, sequor,
+    free_listen_addresses, sequor,
 };
 
 fn lines(count: u64) -> Input {
@@ -35,7 +35,7 @@ fn destroy(cluster: &mut Cluster) {
 
 fn start_restored(cluster: &mut Cluster) {
     (0..3).for_each(|broker| cluster.launch(broker));
-    cluster.leader();
+    cluster.wait_for_leader();
 }
 
 #[test]
@@ -45,11 +45,11 @@ fn backup_taken_during_writes_restores_a_complete_cluster() {
     let mut writer = AppendProcess::start(&cluster, "import", 100, &all);
     writer.feed(before);
     writer.wait_for_offset(before);
-    cluster.ok(&["kv", "put", "config/mode", "fast"]);
+    cluster.run_ok(&["kv", "put", "config/mode", "fast"]);
     for name in ["report", "old"] {
-        cluster.ok(&["cron", "add", name, "0 0 29 2 *", "--catch-up", "all", "--", "true"]);
+        cluster.run_ok(&["cron", "add", name, "0 0 29 2 *", "--catch-up", "all", "--", "true"]);
     }
-    cluster.ok(&["cron", "pause", "old"]);
+    cluster.run_ok(&["cron", "pause", "old"]);
     // The holder is still running during the backup, so the backup contains its lease and its fencing token.
     let hold = [
         "lock",
@@ -84,7 +84,8 @@ fn backup_taken_during_writes_restores_a_complete_cluster() {
     holder.wait().unwrap();
 
     destroy(&mut cluster);
-    let restored = run(&["restore"], &[&file, &cluster.path("made")], &["--listen", &free_listen(3)]);
+    let restored =
+        run(&["restore"], &[&file, &cluster.path("made")], &["--listen", &free_listen_addresses(3)]);
     assert!(restored.status.success(), "{restored:?}");
     assert!(text(&restored.stdout).contains(&format!("(offsets 0 to {})", end_offset - 1)), "{restored:?}");
     start_restored(&mut cluster);
@@ -95,25 +96,26 @@ fn backup_taken_during_writes_restores_a_complete_cluster() {
     let (code, _, message) = append(&cluster, &["--producer", "import"], &all.bytes);
     assert_eq!(code, 0, "{message}");
     assert_log_is(&cluster, &all.bytes);
-    assert_eq!(text(&cluster.ok(&["kv", "get", "config/mode"])).trim(), "fast");
+    assert_eq!(text(&cluster.run_ok(&["kv", "get", "config/mode"])).trim(), "fast");
 
     // It is unknown which scheduled runs happened after the backup, so the restore pauses all schedules.
     assert!(text(&restored.stdout).contains("sequor cron resume --restored"), "{restored:?}");
-    let list = text(&cluster.ok(&["cron", "list"]));
+    let list = text(&cluster.run_ok(&["cron", "list"]));
     assert_eq!(list.matches("paused by the restore").count(), 1, "{list}");
-    assert_eq!(text(&cluster.ok(&["cron", "resume", "--restored"])), "report resumed\n");
-    let audit = text(&cluster.ok(&["access", "history"]));
+    assert_eq!(text(&cluster.run_ok(&["cron", "resume", "--restored"])), "report resumed\n");
+    let audit = text(&cluster.run_ok(&["access", "history"]));
     let changes: Vec<_> = audit.lines().filter_map(|line| line.split_once("schedule ")).collect();
     let changes: Vec<_> = changes.into_iter().map(|(_, change)| change.replace(' ', "")).collect();
     // The first three audit entries come from the backup.
     assert_eq!(changes, ["addedreport", "addedold", "changedold", "changedreport"], "{audit}");
-    let list = text(&cluster.ok(&["cron", "list"]));
+    let list = text(&cluster.run_ok(&["cron", "list"]));
     assert_eq!(list.matches("paused").count(), 1, "the other schedule was already paused: {list}");
 
     // The lock is free, and the old fencing token is rejected.
     let rejected = cluster.run(&["--fencing-token", &token.to_string(), "kv", "put", "g/a", "old"]);
     assert_eq!(rejected.status.code(), Some(3), "{rejected:?}");
-    let next = cluster.ok(&["lock", "l", "--fence", "g/", "--", "sh", "-c", "echo $SEQUOR_FENCING_TOKEN"]);
+    let next =
+        cluster.run_ok(&["lock", "l", "--fence", "g/", "--", "sh", "-c", "echo $SEQUOR_FENCING_TOKEN"]);
     let next: u64 = text(&next).trim().parse().unwrap();
     assert!(
         next > token + (1 << 39),
@@ -138,11 +140,11 @@ fn backup_taken_during_writes_restores_a_complete_cluster() {
     assert!(text(&rejected.stderr).contains("another cluster"), "{rejected:?}");
 
     // A new broker can join and catch up.
-    let address = free_listen(1);
+    let address = free_listen_addresses(1);
     let added = run(&["member", "add"], &[&cluster.path("made")], &[&address]);
     assert!(added.status.success(), "{added:?}");
     cluster.launch_new_member();
-    cluster.ok(&["member", "promote", "4"]);
+    cluster.run_ok(&["member", "promote", "4"]);
     cluster.wait_until_converged();
 }
 
@@ -189,7 +191,7 @@ fn killed_restore_or_recover_must_be_repeated_before_a_broker_starts() {
         assert_eq!(rejected.status.code(), Some(3), "{rejected:?}");
         assert!(text(&rejected.stderr).contains("run that command again"), "{rejected:?}");
 
-        let again = run(command, &[from, &new_dir], &["--listen", &free_listen(3)]);
+        let again = run(command, &[from, &new_dir], &["--listen", &free_listen_addresses(3)]);
         assert!(again.status.success(), "{again:?}");
         assert!(text(&again.stderr).contains("an interrupted command left"), "{again:?}");
         start_restored(&mut cluster);
@@ -284,8 +286,11 @@ fn recover_rebuilds_the_cluster_from_one_of_three_brokers() {
     fs::remove_dir_all(cluster.path("old/broker-1")).unwrap();
     fs::remove_dir_all(cluster.path("old/broker-3")).unwrap();
     let data = cluster.path("old/broker-2");
-    let restore_output =
-        run(&["member", "recover"], &[&data, &cluster.path("made")], &["--listen", &free_listen(3)]);
+    let restore_output = run(
+        &["member", "recover"],
+        &[&data, &cluster.path("made")],
+        &["--listen", &free_listen_addresses(3)],
+    );
     assert!(restore_output.status.success(), "{restore_output:?}");
     assert!(text(&restore_output.stdout).contains(" to 2999)"), "{restore_output:?}");
     start_restored(&mut cluster);
@@ -307,7 +312,7 @@ fn recover_rebuilds_the_cluster_from_one_of_three_brokers() {
 #[test]
 fn backup_replaces_only_its_target_file() {
     let cluster = Cluster::start();
-    cluster.ok(&["kv", "put", "a", "b"]);
+    cluster.run_ok(&["kv", "put", "a", "b"]);
     let backup = |file: &Path| cluster.command(&["backup"]).arg(file).output().unwrap();
     let (file, link) = (cluster.path("monday"), cluster.path("latest"));
     fs::write(&file, "an older one").unwrap();
@@ -354,7 +359,7 @@ fn backup_replaces_only_its_target_file() {
 #[test]
 fn backup_to_a_closed_stdout_fails() {
     let cluster = Cluster::start();
-    cluster.ok(&["kv", "put", "a", "b"]);
+    cluster.run_ok(&["kv", "put", "a", "b"]);
     let mut backup_command = cluster.command(&["backup", "-"]);
     let mut child = backup_command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(child.stdout.take());

@@ -13,7 +13,7 @@ use std::{
 use tempfile::TempDir;
 
 use crate::{
-    cluster::{Cluster, WAIT_TIMEOUT, code, free_listen, sequor, stderr_of},
+    cluster::{Cluster, WAIT_TIMEOUT, exit_code_of, free_listen_addresses, sequor, stderr_of},
     log_fixture::fingerprint,
 };
 
@@ -30,7 +30,7 @@ impl StoppedCluster {
         let output =
             init.args(["certs", "init", "--brokers", "1", "--listen", listen]).arg(dir.path().join("made"));
         let output = output.output().unwrap();
-        assert_eq!(code(&output), 0, "{}", stderr_of(&output));
+        assert_eq!(exit_code_of(&output), 0, "{}", stderr_of(&output));
         Self { dir }
     }
 
@@ -39,7 +39,7 @@ impl StoppedCluster {
     }
 
     /// Writes a copy of a file with `from` replaced by `to`, and returns its path.
-    fn changed(&self, name: &str, from: &str, to: &str) -> PathBuf {
+    fn write_edited_copy(&self, name: &str, from: &str, to: &str) -> PathBuf {
         let text = fs::read_to_string(self.path(name)).unwrap();
         assert!(text.contains(from), "{from} is not in {text}");
         let changed = self.path("changed.toml");
@@ -48,7 +48,7 @@ impl StoppedCluster {
     }
 
     /// Runs the broker with this configuration, which is expected to fail.
-    fn serve(&self, config: &Path) -> Output {
+    fn run_failing_broker(&self, config: &Path) -> Output {
         sequor().args(["serve", "--config"]).arg(config).stdin(Stdio::null()).output().unwrap()
     }
 }
@@ -56,7 +56,7 @@ impl StoppedCluster {
 /// Asserts the exit code, and that stderr has these lines in this order, one for each cause.
 fn assert_error(case: &str, output: &Output, exit: i32, file: &Path, lines: &[&str]) {
     let stderr = stderr_of(output);
-    assert_eq!(code(output), exit, "{case}: {stderr}");
+    assert_eq!(exit_code_of(output), exit, "{case}: {stderr}");
     assert!(output.stdout.is_empty(), "{case}: {output:?}");
     let mut rest = stderr.lines();
     for line in lines {
@@ -156,8 +156,8 @@ fn invalid_broker_configuration_is_reported_and_leaves_the_data_untouched() {
     ];
     let before = fingerprint(&stopped.path("broker-1"));
     for (case, from, to, lines) in cases {
-        let file = stopped.changed("broker-1.toml", from, to);
-        assert_error(case, &stopped.serve(&file), 2, &file, lines);
+        let file = stopped.write_edited_copy("broker-1.toml", from, to);
+        assert_error(case, &stopped.run_failing_broker(&file), 2, &file, lines);
         assert!(fingerprint(&stopped.path("broker-1")) == before, "{case}: the data were touched");
     }
     let nowhere = stopped.path("nowhere.toml");
@@ -166,7 +166,13 @@ fn invalid_broker_configuration_is_reported_and_leaves_the_data_untouched() {
         "  because: cannot read the broker's configuration FILE",
         "  because: No such file or directory",
     ];
-    assert_error("a configuration that is not there", &stopped.serve(&nowhere), 2, &nowhere, &lines);
+    assert_error(
+        "a configuration that is not there",
+        &stopped.run_failing_broker(&nowhere),
+        2,
+        &nowhere,
+        &lines,
+    );
 
     let config = stopped.path("broker-1.toml");
     let mut command = sequor();
@@ -225,8 +231,8 @@ fn invalid_certificates_and_context_files_are_reported() {
         ),
     ];
     for (case, from, to, lines) in cases {
-        let file = stopped.changed("broker-1.toml", from, to);
-        assert_error(case, &stopped.serve(&file), 1, &file, lines);
+        let file = stopped.write_edited_copy("broker-1.toml", from, to);
+        assert_error(case, &stopped.run_failing_broker(&file), 1, &file, lines);
     }
     let not_valid = "sequor: FILE is not a valid context file";
     let cases: [(&str, &str, &str, i32, &[&str]); 6] = [
@@ -289,7 +295,7 @@ fn invalid_certificates_and_context_files_are_reported() {
         ),
     ];
     for (case, from, to, exit, lines) in cases {
-        let file = stopped.changed("context.toml", from, to);
+        let file = stopped.write_edited_copy("context.toml", from, to);
         let output =
             sequor().args(["--request-timeout", "200ms", "status", "--context"]).arg(&file).output().unwrap();
         assert_error(case, &output, exit, &file, lines);
@@ -307,7 +313,7 @@ fn port_in_use_is_reported() {
         &format!("  because: cannot listen on {address}"),
         "  because: Address already in use",
     ];
-    assert_error("a port that is taken", &stopped.serve(&config), 1, &config, &lines);
+    assert_error("a port that is taken", &stopped.run_failing_broker(&config), 1, &config, &lines);
 }
 
 /// Mounts a small disk for a broker in a private mount namespace, and fills it. Kills and restarts the broker while the
@@ -338,7 +344,7 @@ const MAY_NOT_MOUNT: i32 = 77;
 
 #[test]
 fn full_disk_rejects_writes_until_space_is_freed_and_loses_nothing() {
-    let stopped = StoppedCluster::new(&free_listen(1));
+    let stopped = StoppedCluster::new(&free_listen_addresses(1));
     let dir = stopped.dir.path();
     let copied = Command::new("cp").args(["-r", "made/broker-1", "kept"]).current_dir(dir).status().unwrap();
     assert!(copied.success());
@@ -352,7 +358,7 @@ fn full_disk_rejects_writes_until_space_is_freed_and_loses_nothing() {
     let _stdin = shell.stdin.take();
     let output = shell.wait_with_output().unwrap();
     let log = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
-    if code(&output) == MAY_NOT_MOUNT || stderr_of(&output).starts_with("unshare: ") {
+    if exit_code_of(&output) == MAY_NOT_MOUNT || stderr_of(&output).starts_with("unshare: ") {
         return eprintln!("skipped: mounting a small disk is not permitted here: {}", stderr_of(&output));
     }
     let codes = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -382,8 +388,8 @@ fn assert_served_after(case: &str, cluster: &Cluster, lines: &mut Vec<String>) {
     lines.push(format!("after {case}"));
     let path = cluster.path("good.txt");
     fs::write(&path, lines.join("\n") + "\n").unwrap();
-    cluster.ok(&["append", "--producer", "good", path.to_str().unwrap()]);
-    let read = cluster.ok(&["tail", "--from", "0", "-o", "json"]);
+    cluster.run_ok(&["append", "--producer", "good", path.to_str().unwrap()]);
+    let read = cluster.run_ok(&["tail", "--from", "0", "-o", "json"]);
     assert_eq!(String::from_utf8(read).unwrap().lines().count(), lines.len(), "after {case}");
 }
 
@@ -456,7 +462,7 @@ fn invalid_commands_fail_clearly_and_the_cluster_keeps_serving() {
     assert_error_contains("another cluster's certificate", &output.unwrap(), 4, expected);
     assert_served_after("another cluster's certificate", &cluster, &mut lines);
 
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     let others: Vec<_> = (0..3).filter(|broker| *broker != leader).collect();
     others.iter().for_each(|broker| cluster.kill(*broker));
     let short = cluster.path("short.txt");
@@ -510,13 +516,17 @@ fn programs_that_cannot_be_executed_are_diagnosed() {
         let output = sequor().args(["watchdog", &parent, "--exec", "--"]).arg(&program).output().unwrap();
         let expected = format!("sequor: cannot start {}\n  because: {because}\n", program.display());
         assert_eq!(stderr_of(&output), expected, "{case}");
-        assert_eq!(code(&output), if because.starts_with("Permission") { 126 } else { 127 }, "{case}");
+        assert_eq!(
+            exit_code_of(&output),
+            if because.starts_with("Permission") { 126 } else { 127 },
+            "{case}"
+        );
     }
 }
 
 /// Asserts the exit code, and that stderr contains `expected_text`.
 fn assert_error_contains(case: &str, output: &Output, exit: i32, expected_text: &str) {
-    assert_eq!(code(output), exit, "{case}: {}", stderr_of(output));
+    assert_eq!(exit_code_of(output), exit, "{case}: {}", stderr_of(output));
     assert!(
         stderr_of(output).contains(expected_text),
         "{case}: {expected_text} is not in {}",

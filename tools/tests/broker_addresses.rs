@@ -11,7 +11,7 @@ fn assert_served(cluster: &Cluster, context: &str, line: &str) {
     let mut command = sequor();
     command.arg("--context").arg(cluster.path(context)).args(["append", "--producer", line]).arg(&file);
     let output = command.output().unwrap();
-    assert!(output.status.success(), "{line}: {output:?}\n{}", cluster.logs());
+    assert!(output.status.success(), "{line}: {output:?}\n{}", cluster.broker_log_tails());
 }
 
 /// Changes one line of a broker's configuration.
@@ -43,7 +43,7 @@ fn dual_stack_brokers_with_host_names_serve_during_certificate_renewal() {
     assert!(certs(&["add-client", "backup"]).contains("backup.toml"));
     assert!(certs(&["renew"]).contains("broker-1, broker-2, broker-3, client, backup\n"));
     assert!(files.map(own).iter().zip(&old).all(|(new, old)| new != old));
-    cluster.ok(&["access", "grant", "backup", "append producer:*"]);
+    cluster.run_ok(&["access", "grant", "backup", "append producer:*"]);
     assert_served(&cluster, "made/backup.toml", "another client, old brokers");
 
     for broker in 0..3 {
@@ -61,6 +61,6 @@ fn broker_warns_if_it_does_not_listen_on_its_advertised_address() {
     edit_config(&cluster, 2, "listen = \"127.0.0.1:", "listen = \"127.0.0.2:");
     cluster.launch(2);
     wait_for("the broker to warn about its address", || {
-        cluster.logs().contains("differs from the address that it listens on").then_some(())
+        cluster.broker_log_tails().contains("differs from the address that it listens on").then_some(())
     });
 }

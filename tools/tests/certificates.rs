@@ -76,7 +76,7 @@ fn cli_rejection(cluster: &Cluster, cert_name: &str) -> String {
 }
 
 /// Connects to broker 1 with a raw QUIC client, which must be rejected. Returns the error.
-fn raw_rejection(cluster: &Cluster, alpn: &[u8], cert_name: Option<&Path>) -> String {
+fn raw_quic_rejection(cluster: &Cluster, alpn: &[u8], cert_name: Option<&Path>) -> String {
     let config = Config::load(cluster.path("made/context.toml")).unwrap();
     let address = config.brokers.iter().find(|broker| broker.id.0 == 1).unwrap().address.parse().unwrap();
     let mut roots = RootCertStore::empty();
@@ -99,7 +99,7 @@ fn raw_rejection(cluster: &Cluster, alpn: &[u8], cert_name: Option<&Path>) -> St
     let tls = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let socket = quic::socket("127.0.0.1:0").unwrap();
+        let socket = quic::bind_socket("127.0.0.1:0").unwrap();
         let config = quic::endpoint_config(quic::MTU);
         let endpoint = Endpoint::new(config, None, socket, Arc::new(TokioRuntime)).unwrap();
         let ended = async {
@@ -114,7 +114,7 @@ fn raw_rejection(cluster: &Cluster, alpn: &[u8], cert_name: Option<&Path>) -> St
 }
 
 /// Returns the logs of all brokers.
-fn logged(cluster: &Cluster) -> String {
+fn broker_logs(cluster: &Cluster) -> String {
     (1..=3)
         .map(|id| fs::read_to_string(cluster.path(&format!("made/broker-{id}.log"))).unwrap_or_default())
         .collect()
@@ -145,7 +145,7 @@ fn rejected_certificate_is_explained_to_the_caller_and_logged_by_the_broker() {
         params.not_after = date_time_ymd(2020, 1, 1);
     });
     external_ca.sign(&cluster, "neighbour-2", &names("0".repeat(32)), |_| {});
-    cluster.ok(&["member", "remove", "3"]);
+    cluster.run_ok(&["member", "remove", "3"]);
 
     // Each case: the ALPN protocol, the certificate, the caller's error, and the broker's log message.
     for (alpn, cert_name, client_error, log) in [
@@ -171,17 +171,17 @@ fn rejected_certificate_is_explained_to_the_caller_and_logged_by_the_broker() {
             Some(cert_name) if alpn == ALPN_CLIENT => cli_rejection(&cluster, cert_name),
             _ => {
                 let cert_name = cert_name.map(|cert_name| cluster.path(&format!("made/{cert_name}.pem")));
-                raw_rejection(&cluster, alpn, cert_name.as_deref())
+                raw_quic_rejection(&cluster, alpn, cert_name.as_deref())
             }
         };
         assert!(message.contains(client_error), "{cert_name:?}: {message}");
         // A repeated warning is only counted, not logged again.
         wait_for(&format!("{cert_name:?} to be logged: {log}"), || {
-            logged(&cluster).contains(log).then_some(())
+            broker_logs(&cluster).contains(log).then_some(())
         });
     }
     // Valid clients are still served.
-    cluster.ok(&["kv", "put", "key", "value"]);
+    cluster.run_ok(&["kv", "put", "key", "value"]);
 }
 
 #[test]
@@ -222,14 +222,14 @@ fn ca_rotation_invalidates_stolen_certificates_while_a_client_writes() {
     }
 
     let ends = "closing a connection whose certificate is no longer trusted";
-    wait_for("the thief's connection to end", || logged(&cluster).contains(ends).then_some(()));
+    wait_for("the thief's connection to end", || broker_logs(&cluster).contains(ends).then_some(()));
     reading.kill().unwrap();
     reading.wait().unwrap();
     fs::copy(cluster.path("made/ca-peers.pem"), cluster.path("stolen/ca-peers.pem")).unwrap();
     let rejected = thief(&["--request-timeout", TIMEOUT, "kv", "get", "key"]).output().unwrap();
     let message = String::from_utf8(rejected.stderr).unwrap();
     assert!(message.contains("it is signed by an unknown CA"), "{message}");
-    let message = raw_rejection(&cluster, ALPN_PEER, Some(&cluster.path("stolen/broker-1.pem")));
+    let message = raw_quic_rejection(&cluster, ALPN_PEER, Some(&cluster.path("stolen/broker-1.pem")));
     assert!(message.contains("invalid peer certificate"), "{message}");
 
     assert_eq!(appending.finish(), 4_000);
@@ -246,7 +246,7 @@ fn running_client_reloads_its_certificate_and_misses_nothing() {
     let mut tail = tail.stdin(Stdio::null()).stdout(create(&read)).stderr(create(&log)).spawn().unwrap();
     let append = |line: &str| {
         fs::write(cluster.path("line"), line).unwrap();
-        cluster.ok(&["append", cluster.path("line").to_str().unwrap()]);
+        cluster.run_ok(&["append", cluster.path("line").to_str().unwrap()]);
     };
     append("one\n");
     wait_for("the first line", || (fs::read_to_string(&read).unwrap() == "one\n").then_some(()));
@@ -274,7 +274,7 @@ fn mismatched_key_is_not_loaded_and_the_old_pair_stays_in_use() {
     fs::copy(cluster.path("made/broker-2.key"), &key).unwrap();
     let log = || fs::read_to_string(cluster.path("made/broker-1.log")).unwrap();
     wait_for("a warning", || log().contains("keeping the old ones").then_some(()));
-    cluster.ok(&["kv", "put", "key", "value"]);
+    cluster.run_ok(&["kv", "put", "key", "value"]);
     let check = || String::from_utf8(cluster.run(&["check"]).stdout).unwrap();
     let expected = "broker 1 cannot load its certificate files, and would fail to restart";
     wait_for("`check` to report the problem", || check().contains(expected).then_some(()));

@@ -12,7 +12,9 @@ use std::{
 
 use sequor_wal::disk::mmap::MmapDisk;
 
-use crate::cluster::{WAIT_TIMEOUT, code, free_listen, paste, sequor, stderr_of};
+use crate::cluster::{
+    WAIT_TIMEOUT, exit_code_of, free_listen_addresses, run_suggested_line, sequor, stderr_of,
+};
 
 #[test]
 fn usage_errors_exit_with_code_2() {
@@ -41,7 +43,7 @@ fn usage_errors_exit_with_code_2() {
     let dir = tempfile::tempdir().unwrap();
     for args in cases {
         let output = sequor().current_dir(dir.path()).args(args).output().unwrap();
-        assert_eq!(code(&output), 2, "{args:?}: {}", stderr_of(&output));
+        assert_eq!(exit_code_of(&output), 2, "{args:?}: {}", stderr_of(&output));
         assert!(output.stdout.is_empty(), "{args:?}");
     }
     let level = sequor()
@@ -49,14 +51,14 @@ fn usage_errors_exit_with_code_2() {
         .args(["--log", "sequor=loud", "certs", "init", "x"])
         .output()
         .unwrap();
-    assert_eq!(code(&level), 2, "{}", stderr_of(&level));
+    assert_eq!(exit_code_of(&level), 2, "{}", stderr_of(&level));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "it leaves nothing behind");
 }
 
 #[test]
 fn help_and_version_go_to_stdout() {
     let help = sequor().arg("--help").output().unwrap();
-    assert_eq!(code(&help), 0);
+    assert_eq!(exit_code_of(&help), 0);
     let text = String::from_utf8(help.stdout).unwrap();
     for word in
         ["append", "tail", "status", "serve", "dev", "certs", "quickstart", "SEQUOR_CONTEXT", "Exit codes"]
@@ -86,7 +88,7 @@ fn unwritable_help_or_version_exits_with_code_1() {
     for args in [&["--help"][..], &["--version"], &["append", "--help"], &["help", "tail"]] {
         let full = fs::File::options().write(true).open("/dev/full").unwrap();
         let output = sequor().args(args).stdout(full).stderr(Stdio::piped()).output().unwrap();
-        assert_eq!(code(&output), 1, "{args:?}");
+        assert_eq!(exit_code_of(&output), 1, "{args:?}");
         assert!(
             stderr_of(&output).contains("cannot write to standard output"),
             "{args:?}: {}",
@@ -96,7 +98,7 @@ fn unwritable_help_or_version_exits_with_code_1() {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let output = sequor().args(args).stdout(writer).stderr(Stdio::piped()).output().unwrap();
-        assert_eq!((code(&output), stderr_of(&output)), (0, String::new()), "{args:?}");
+        assert_eq!((exit_code_of(&output), stderr_of(&output)), (0, String::new()), "{args:?}");
     }
 }
 
@@ -106,7 +108,7 @@ fn invalid_number_error_states_the_expected_format() {
         [&["producer", "resolve", "p", "x"], &["tail", "-n", "-5.5"], &["wal", "dump", "d", "--from", "x"]];
     for args in cases {
         let output = sequor().args(args).output().unwrap();
-        assert_eq!(code(&output), 2, "{args:?}");
+        assert_eq!(exit_code_of(&output), 2, "{args:?}");
         assert!(!stderr_of(&output).contains("digit"), "{args:?}: {}", stderr_of(&output));
     }
     let output = sequor().args(cases[0]).output().unwrap();
@@ -119,7 +121,7 @@ fn error_names_an_input_or_data_directory_of_the_wrong_type() {
     let cluster_dir = dir.path().join("made");
     let output =
         sequor().args(["certs", "init", "--listen", "127.0.0.1:9"]).arg(&cluster_dir).output().unwrap();
-    assert_eq!(code(&output), 0, "{}", stderr_of(&output));
+    assert_eq!(exit_code_of(&output), 0, "{}", stderr_of(&output));
     let mut command = sequor();
     // The command fails before it contacts a broker.
     let output = command
@@ -128,14 +130,14 @@ fn error_names_an_input_or_data_directory_of_the_wrong_type() {
         .arg(dir.path())
         .output()
         .unwrap();
-    assert_eq!(code(&output), 1);
+    assert_eq!(exit_code_of(&output), 1);
     assert!(
         stderr_of(&output).contains("cannot open") && stderr_of(&output).contains("directory"),
         "{}",
         stderr_of(&output)
     );
     let output = sequor().args(["wal", "verify"]).arg(cluster_dir.join("broker-1.toml")).output().unwrap();
-    assert_eq!(code(&output), 1);
+    assert_eq!(exit_code_of(&output), 1);
     assert!(
         stderr_of(&output).contains("broker-1.toml is a file, not a data directory"),
         "{}",
@@ -144,7 +146,7 @@ fn error_names_an_input_or_data_directory_of_the_wrong_type() {
 }
 
 /// Runs a command with one environment variable set.
-fn with_variable(working_dir: &Path, (variable, value): (&str, &str), args: &[&str]) -> Output {
+fn run_with_env_var(working_dir: &Path, (variable, value): (&str, &str), args: &[&str]) -> Output {
     sequor()
         .current_dir(working_dir)
         .env("HOME", working_dir)
@@ -157,15 +159,15 @@ fn with_variable(working_dir: &Path, (variable, value): (&str, &str), args: &[&s
 #[test]
 fn invalid_variable_fails_only_commands_that_use_it_and_a_flag_overrides_it() {
     let dir = tempfile::tempdir().unwrap();
-    let run = |variable, args: &[&str]| with_variable(dir.path(), variable, args);
+    let run = |variable, args: &[&str]| run_with_env_var(dir.path(), variable, args);
     let wrong =
         [("SEQUOR_REQUEST_TIMEOUT", "soon"), ("SEQUOR_LOG", "loud"), ("SEQUOR_PRODUCER", &*"p".repeat(256))];
 
     // These commands ignore the invalid environment variables.
     for (number, variable) in wrong.into_iter().enumerate() {
         let init_output = run(variable, &["certs", "init", &number.to_string(), "--listen", "127.0.0.1:9"]);
-        assert_eq!(code(&init_output), 0, "{variable:?}: {}", stderr_of(&init_output));
-        assert_eq!(code(&run(variable, &["append", "--help"])), 0, "{variable:?}");
+        assert_eq!(exit_code_of(&init_output), 0, "{variable:?}: {}", stderr_of(&init_output));
+        assert_eq!(exit_code_of(&run(variable, &["append", "--help"])), 0, "{variable:?}");
     }
     // A flag overrides the variable, before or after the subcommand.
     let context = ["--context", "0/context.toml"];
@@ -176,18 +178,18 @@ fn invalid_variable_fails_only_commands_that_use_it_and_a_flag_overrides_it() {
         let append = if flag[0] == "--request-timeout" { &append[..append.len() - 2] } else { &append[..] };
         let output = run(variable, append);
         assert_eq!(
-            code(&output),
+            exit_code_of(&output),
             4,
             "{variable:?}: the command should get as far as connecting: {}",
             stderr_of(&output)
         );
     }
     let before = run(wrong[0], &["--request-timeout", "100ms", "--context", "0/context.toml", "status"]);
-    assert_eq!(code(&before), 4, "{}", stderr_of(&before));
+    assert_eq!(exit_code_of(&before), 4, "{}", stderr_of(&before));
     // Without the flag, the message names the variable, and not a flag that the user did not pass.
     for variable in wrong {
         let output = run(variable, &[&context[..], &["append", "/dev/null"]].concat());
-        assert_eq!(code(&output), 2, "{}", stderr_of(&output));
+        assert_eq!(exit_code_of(&output), 2, "{}", stderr_of(&output));
         let message = format!("{}={} in the environment: ", variable.0, variable.1);
         assert!(
             stderr_of(&output).contains(&message) && !stderr_of(&output).contains("--"),
@@ -202,7 +204,7 @@ fn broker_flags_override_an_invalid_variable() {
     let dir = tempfile::tempdir().unwrap();
     let init_output =
         sequor().current_dir(dir.path()).args(["certs", "init", "x", "--brokers", "1"]).output().unwrap();
-    assert_eq!(code(&init_output), 0, "{}", stderr_of(&init_output));
+    assert_eq!(exit_code_of(&init_output), 0, "{}", stderr_of(&init_output));
     let _lock = MmapDisk::open(dir.path().join("x/broker-1")).unwrap();
     let serve = ["serve", "--config", "x/broker-1.toml"];
     for (variable, flag) in [
@@ -213,16 +215,16 @@ fn broker_flags_override_an_invalid_variable() {
     ] {
         let flags = flag.map(|flag| ["--set", flag]).into_iter().flatten();
         let args: Vec<_> = serve.into_iter().chain(flags).collect();
-        let output = with_variable(dir.path(), variable, &args);
+        let output = run_with_env_var(dir.path(), variable, &args);
         assert_eq!(
-            code(&output),
+            exit_code_of(&output),
             3,
             "{variable:?}: the broker should get as far as its directory: {}",
             stderr_of(&output)
         );
     }
-    let output = with_variable(dir.path(), ("SEQUOR_ELECTION_MS", "soon"), &serve);
-    assert_eq!(code(&output), 2, "{}", stderr_of(&output));
+    let output = run_with_env_var(dir.path(), ("SEQUOR_ELECTION_MS", "soon"), &serve);
+    assert_eq!(exit_code_of(&output), 2, "{}", stderr_of(&output));
     assert!(stderr_of(&output).contains("SEQUOR_ELECTION_MS=soon"), "{}", stderr_of(&output));
 }
 
@@ -230,11 +232,11 @@ fn broker_flags_override_an_invalid_variable() {
 fn append_with_a_word_instead_of_a_file_suggests_a_pipe() {
     let dir = tempfile::tempdir().unwrap();
     let output = sequor().current_dir(dir.path()).args(["append", "hello"]).output().unwrap();
-    assert_eq!(code(&output), 1);
+    assert_eq!(exit_code_of(&output), 1);
     assert!(stderr_of(&output).contains("there is no file hello"), "{}", stderr_of(&output));
     assert!(stderr_of(&output).contains("echo hello | sequor append"), "{}", stderr_of(&output));
     let output = sequor().current_dir(dir.path()).args(["append", "hello", "world"]).output().unwrap();
-    assert_eq!(code(&output), 2);
+    assert_eq!(exit_code_of(&output), 2);
     assert!(stderr_of(&output).contains("echo hello world | sequor append"), "{}", stderr_of(&output));
 }
 
@@ -244,7 +246,7 @@ fn missing_context_exits_with_code_2_and_lists_the_search_paths() {
     let mut command = sequor();
     command.current_dir(dir.path()).env("HOME", dir.path()).env_remove("XDG_CONFIG_HOME");
     let output = command.arg("status").output().unwrap();
-    assert_eq!(code(&output), 2);
+    assert_eq!(exit_code_of(&output), 2);
     for location in
         ["--context", "SEQUOR_CONTEXT", "./sequor-dev/context.toml", ".config/sequor/context.toml"]
     {
@@ -257,12 +259,12 @@ fn missing_context_exits_with_code_2_and_lists_the_search_paths() {
     }
     let empty = command.arg("status").output().unwrap();
     assert_eq!(
-        (code(&empty), stderr_of(&empty)),
+        (exit_code_of(&empty), stderr_of(&empty)),
         (2, stderr_of(&output)),
         "an empty variable counts as unset"
     );
     let output = sequor().args(["--context", "nowhere.toml", "status"]).output().unwrap();
-    assert_eq!(code(&output), 2);
+    assert_eq!(exit_code_of(&output), 2);
     assert!(stderr_of(&output).contains("nowhere.toml"), "{}", stderr_of(&output));
 }
 
@@ -271,11 +273,16 @@ fn context_is_found_at_the_default_path() {
     let dir = tempfile::tempdir().unwrap();
     let init_output =
         sequor().args(["certs", "init", "--brokers", "1"]).arg(dir.path().join("made")).output().unwrap();
-    assert_eq!(code(&init_output), 0, "{}", stderr_of(&init_output));
+    assert_eq!(exit_code_of(&init_output), 0, "{}", stderr_of(&init_output));
     fs::rename(dir.path().join("made"), dir.path().join("sequor-dev")).unwrap();
     let output =
         sequor().current_dir(dir.path()).args(["--request-timeout", "100ms", "status"]).output().unwrap();
-    assert_eq!(code(&output), 4, "the context is found, but no broker is running: {}", stderr_of(&output));
+    assert_eq!(
+        exit_code_of(&output),
+        4,
+        "the context is found, but no broker is running: {}",
+        stderr_of(&output)
+    );
 }
 
 #[test]
@@ -283,10 +290,10 @@ fn non_empty_directory_exits_with_code_3() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("precious"), "x").unwrap();
     let output = sequor().args(["certs", "init"]).arg(dir.path()).output().unwrap();
-    assert_eq!(code(&output), 3);
+    assert_eq!(exit_code_of(&output), 3);
     assert!(stderr_of(&output).contains("not empty"), "{}", stderr_of(&output));
     let output = sequor().args(["quickstart", "--keep"]).arg(dir.path()).output().unwrap();
-    assert_eq!(code(&output), 3);
+    assert_eq!(exit_code_of(&output), 3);
     assert!(stderr_of(&output).contains("not empty"), "{}", stderr_of(&output));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "both left it alone");
 }
@@ -296,11 +303,11 @@ fn broker_with_a_locked_directory_exits_with_code_3() {
     let dir = tempfile::tempdir().unwrap();
     let cluster_dir = dir.path().join("made");
     let output = sequor().args(["certs", "init", "--brokers", "1"]).arg(&cluster_dir).output().unwrap();
-    assert_eq!(code(&output), 0, "{}", stderr_of(&output));
+    assert_eq!(exit_code_of(&output), 0, "{}", stderr_of(&output));
     let _lock = MmapDisk::open(cluster_dir.join("broker-1")).unwrap();
     let output =
         sequor().args(["serve", "--config"]).arg(cluster_dir.join("broker-1.toml")).output().unwrap();
-    assert_eq!(code(&output), 3, "{}", stderr_of(&output));
+    assert_eq!(exit_code_of(&output), 3, "{}", stderr_of(&output));
     assert!(stderr_of(&output).contains("in use by another process"), "{}", stderr_of(&output));
 }
 
@@ -309,9 +316,9 @@ fn broker_with_a_locked_directory_exits_with_code_3() {
 fn broker_waits_for_a_directory_and_ports_that_are_about_to_be_released() {
     let dir = tempfile::tempdir().unwrap();
     let cluster_dir = dir.path().join("made");
-    let listen = free_listen(1);
+    let listen = free_listen_addresses(1);
     let output = sequor().args(["certs", "init", "--listen", &listen]).arg(&cluster_dir).output().unwrap();
-    assert_eq!(code(&output), 0, "{}", stderr_of(&output));
+    assert_eq!(exit_code_of(&output), 0, "{}", stderr_of(&output));
     let monitors = TcpListener::bind("127.0.0.1:0").unwrap();
     let http = format!("http={}", monitors.local_addr().unwrap());
     let resources: [Box<dyn Any>; 3] = [
@@ -349,8 +356,13 @@ fn the_printed_commands_can_be_pasted() {
         sequor().args(["certs", "init", "--listen", "127.0.0.1:9"]).arg(&cluster_dir).output().unwrap();
     let message = String::from_utf8(output.stdout).unwrap();
     let command = message.lines().find(|line| line.ends_with(" status")).expect("it is one of the commands");
-    let output = paste(command);
-    assert_eq!(code(&output), 4, "the context is found, but no broker is running: {}", stderr_of(&output));
+    let output = run_suggested_line(command);
+    assert_eq!(
+        exit_code_of(&output),
+        4,
+        "the context is found, but no broker is running: {}",
+        stderr_of(&output)
+    );
 }
 
 #[test]
@@ -359,14 +371,14 @@ fn untrusted_text_cannot_inject_terminal_escape_sequences() {
     let cluster_dir = dir.path().join("made");
     let output =
         sequor().args(["certs", "init", "--listen", "127.0.0.1:9"]).arg(&cluster_dir).output().unwrap();
-    assert_eq!(code(&output), 0, "{}", stderr_of(&output));
+    assert_eq!(exit_code_of(&output), 0, "{}", stderr_of(&output));
     let context = cluster_dir.join("context.toml");
     let text = fs::read_to_string(&context).unwrap().replace("127.0.0.1:10", r"\u001b[2J127.0.0.1:10");
     fs::write(&context, text).unwrap();
     let mut command = sequor();
     let output =
         command.args(["--request-timeout", "100ms", "status", "--context"]).arg(&context).output().unwrap();
-    assert_eq!(code(&output), 2, "{}", stderr_of(&output));
+    assert_eq!(exit_code_of(&output), 2, "{}", stderr_of(&output));
     assert!(stderr_of(&output).contains(r"\u{1b}[2J127.0.0.1:10"), "{}", stderr_of(&output));
     assert!(!stderr_of(&output).contains('\u{1b}'), "{:?}", stderr_of(&output));
 }
@@ -378,14 +390,14 @@ fn unreachable_cluster_exits_with_code_4_at_the_timeout() {
     // Port 9 is `discard`, so no broker listens there.
     let output =
         sequor().args(["certs", "init", "--listen", "127.0.0.1:9"]).arg(&cluster_dir).output().unwrap();
-    assert_eq!(code(&output), 0, "{}", stderr_of(&output));
+    assert_eq!(exit_code_of(&output), 0, "{}", stderr_of(&output));
     let cases: [&[&str]; 3] = [&["append", "--producer", "p", "/dev/null"], &["tail"], &["status"]];
     for args in cases {
         let start = Instant::now();
         let mut command = sequor();
         command.args(["--request-timeout", "500ms", "--context"]).arg(cluster_dir.join("context.toml"));
         let output = command.args(args).output().unwrap();
-        assert_eq!(code(&output), 4, "{args:?}: {}", stderr_of(&output));
+        assert_eq!(exit_code_of(&output), 4, "{args:?}: {}", stderr_of(&output));
         assert!(
             stderr_of(&output).contains("127.0.0.1:9"),
             "{args:?} names the addresses that it tried: {}",
@@ -400,11 +412,11 @@ fn broker_does_not_create_a_missing_data_directory() {
     let dir = tempfile::tempdir().unwrap();
     let cluster_dir = dir.path().join("made");
     let output = sequor().args(["certs", "init", "--brokers", "1"]).arg(&cluster_dir).output().unwrap();
-    assert_eq!(code(&output), 0, "{}", stderr_of(&output));
+    assert_eq!(exit_code_of(&output), 0, "{}", stderr_of(&output));
     fs::remove_dir_all(cluster_dir.join("broker-1")).unwrap();
     let output =
         sequor().args(["serve", "--config"]).arg(cluster_dir.join("broker-1.toml")).output().unwrap();
-    assert_eq!(code(&output), 1, "{}", stderr_of(&output));
+    assert_eq!(exit_code_of(&output), 1, "{}", stderr_of(&output));
     assert!(
         stderr_of(&output).contains("certs init"),
         "the error names the command that creates one: {}",

@@ -29,7 +29,7 @@ impl TerminalCommand {
     }
 
     /// Returns the next line of stderr. Blocks for as long as the command prints none.
-    fn line(&mut self) -> String {
+    fn read_stderr_line(&mut self) -> String {
         let mut line = String::new();
         self.terminal_output.read_line(&mut line).unwrap();
         line
@@ -56,7 +56,7 @@ fn waiting_message_names_the_unresponsive_address() {
     fs::rename(dir.path().join("made"), dir.path().join("sequor-dev")).unwrap();
     let mut command = sequor();
     command.current_dir(dir.path()).arg("tail");
-    let message = TerminalCommand::start(command).line();
+    let message = TerminalCommand::start(command).read_stderr_line();
     assert!(
         message.contains(&format!("waiting for a broker at {address}: is `sequor dev` running?")),
         "{message}"
@@ -66,13 +66,13 @@ fn waiting_message_names_the_unresponsive_address() {
 #[test]
 fn waiting_message_reports_that_there_is_no_leader() {
     let mut cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     cluster.kill(0);
     cluster.kill(1);
     let mut waiting = TerminalCommand::start(cluster.command(&["append", "/dev/null"]));
-    let message = waiting.line();
+    let message = waiting.read_stderr_line();
     assert!(message.contains("no leader is reachable"), "{message}");
     cluster.launch(0);
-    let message = waiting.line();
+    let message = waiting.read_stderr_line();
     assert!(message.contains("the cluster is reachable again"), "{message}");
 }

@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use sequor_client::{Client, Config, Record, protocol::Offset};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, env_or, wait_for};
+use crate::cluster::{Cluster, env_number_or, wait_for};
 
 /// A handler that doubles numbers. Records that arrive together are acknowledged together.
 const DOUBLE: &str = "
@@ -54,7 +54,7 @@ const DOUBLE_RUN: [&str; 11] =
 const DOUBLED: [&str; 2] = ["--producer", "consumer/double"];
 
 /// Starts a member whose command does not write to the output of the tests.
-fn start(cluster: &Cluster, args: &[&str]) -> Child {
+fn start_member(cluster: &Cluster, args: &[&str]) -> Child {
     cluster.command(args).stdout(Stdio::null()).spawn().unwrap()
 }
 
@@ -67,13 +67,13 @@ fn run_handler(cluster: &Cluster, group: &str, flags: &[&str]) -> (i32, String) 
 }
 
 /// Returns the JSON objects that a command prints.
-fn json(cluster: &Cluster, args: &[&str]) -> Vec<Value> {
-    let printed = String::from_utf8(cluster.ok(&[args, &["-o", "json"]].concat())).unwrap();
+fn run_json(cluster: &Cluster, args: &[&str]) -> Vec<Value> {
+    let printed = String::from_utf8(cluster.run_ok(&[args, &["-o", "json"]].concat())).unwrap();
     printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 /// Returns the values of the records that match the `tail` flags in `filter`.
-fn values(cluster: &Cluster, filter: &[&str]) -> Vec<String> {
+fn record_values(cluster: &Cluster, filter: &[&str]) -> Vec<String> {
     let all = cluster.run(&[&["tail", "--from", "start"], filter].concat());
     // Code 3 means that the group has not started yet, so there is no producer with this name.
     assert!(matches!(all.status.code(), Some(0 | 3)), "{all:?}");
@@ -81,7 +81,7 @@ fn values(cluster: &Cluster, filter: &[&str]) -> Vec<String> {
 }
 
 /// Returns the committed offset of the first group, or 0 if the cluster does not respond.
-fn position(cluster: &Cluster) -> u64 {
+fn committed_offset(cluster: &Cluster) -> u64 {
     let listed = cluster.run(&["consumer", "list", "-o", "json"]);
     let groups = String::from_utf8(listed.stdout).unwrap();
     let group = groups.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
@@ -92,9 +92,9 @@ fn position(cluster: &Cluster) -> u64 {
 fn wait_until_processed(cluster: &Cluster, runner: &mut Child, args: &[&str], count: u64) {
     wait_for("some records to be processed", || {
         if runner.try_wait().unwrap().is_some() {
-            *runner = start(cluster, args);
+            *runner = start_member(cluster, args);
         }
-        (position(cluster) >= count).then_some(())
+        (committed_offset(cluster) >= count).then_some(())
     });
 }
 
@@ -105,18 +105,19 @@ fn child_of(process: Pid) -> Option<Pid> {
 }
 
 /// Returns the handler process of a runner, which is the child of its watchdog.
-fn command_of(runner: &Child) -> Option<Pid> {
+fn handler_pid(runner: &Child) -> Option<Pid> {
     child_of(Pid::from_child(runner)).and_then(child_of)
 }
 
 #[test]
 fn group_processes_each_record_once_whichever_process_is_killed() {
-    let (records, kills) = (env_or("SEQUOR_TEST_RECORDS", 2000), env_or("SEQUOR_TEST_KILLS", 6));
+    let (records, kills) =
+        (env_number_or("SEQUOR_TEST_RECORDS", 2000), env_number_or("SEQUOR_TEST_KILLS", 6));
     let mut cluster = Cluster::start();
     let input = cluster.path("numbers");
     fs::write(&input, (0..records).map(|number| format!("{number}\n")).collect::<String>()).unwrap();
-    cluster.ok(&["append", "--producer", "numbers", input.to_str().unwrap()]);
-    let mut runner = start(&cluster, &DOUBLE_RUN);
+    cluster.run_ok(&["append", "--producer", "numbers", input.to_str().unwrap()]);
+    let mut runner = start_member(&cluster, &DOUBLE_RUN);
     for kill in 0..kills {
         // The log also contains the results, so the group's offset may be ahead of its number of processed records.
         let enough = records * (kill + 1) / (kills + 1);
@@ -124,34 +125,36 @@ fn group_processes_each_record_once_whichever_process_is_killed() {
         match kill % 3 {
             0 => runner.kill().unwrap(),
             1 => {
-                let leader = cluster.leader();
+                let leader = cluster.wait_for_leader();
                 cluster.kill(leader);
                 wait_until_processed(&cluster, &mut runner, &DOUBLE_RUN, enough);
                 cluster.launch(leader);
                 continue;
             }
             _ => {
-                let command = wait_for("the command", || command_of(&runner));
+                let command = wait_for("the command", || handler_pid(&runner));
                 // The handler may have just exited by itself.
                 let _gone = kill_process(command, Signal::KILL);
             }
         }
         runner.wait().unwrap();
-        runner = start(&cluster, &DOUBLE_RUN);
+        runner = start_member(&cluster, &DOUBLE_RUN);
     }
     wait_until_processed(&cluster, &mut runner, &DOUBLE_RUN, records);
-    let log = String::from_utf8(cluster.ok(&["tail", "--from", "start", "-o", "json"])).unwrap();
+    let log = String::from_utf8(cluster.run_ok(&["tail", "--from", "start", "-o", "json"])).unwrap();
     let log = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let results = log.filter(|record| record["producer"] == "consumer/double");
     let results: Vec<u64> =
         results.map(|record| record["value"].as_str().unwrap().parse().unwrap()).collect();
     assert!(results.iter().copied().eq((0..records).map(|number| 2 * number)), "{} results", results.len());
     // After a seek, the active member continues from the new offset. Deleting the group stops the member.
-    cluster.ok(&["consumer", "seek", "double", "0", "--yes"]);
-    wait_for("the group to start again", || (values(&cluster, &DOUBLED).len() > results.len()).then_some(()));
-    cluster.ok(&["consumer", "delete", "double", "--yes"]);
+    cluster.run_ok(&["consumer", "seek", "double", "0", "--yes"]);
+    wait_for("the group to start again", || {
+        (record_values(&cluster, &DOUBLED).len() > results.len()).then_some(())
+    });
+    cluster.run_ok(&["consumer", "delete", "double", "--yes"]);
     assert_eq!(runner.wait().unwrap().code(), Some(3));
-    assert_eq!(json(&cluster, &["consumer", "list"]).len(), 0, "the group is not recreated");
+    assert_eq!(run_json(&cluster, &["consumer", "list"]).len(), 0, "the group is not recreated");
 }
 
 #[test]
@@ -160,17 +163,17 @@ fn frozen_member_rejoins_its_group() {
     let append = |numbers: &str| {
         let input = cluster.path("numbers");
         fs::write(&input, numbers).unwrap();
-        cluster.ok(&["append", "--producer", "numbers", "--continue", input.to_str().unwrap()]);
+        cluster.run_ok(&["append", "--producer", "numbers", "--continue", input.to_str().unwrap()]);
     };
     let doubled = |expected: &[&str]| {
-        wait_for("the results", || (values(&cluster, &DOUBLED).len() >= expected.len()).then_some(()));
-        assert_eq!(values(&cluster, &DOUBLED), expected);
+        wait_for("the results", || (record_values(&cluster, &DOUBLED).len() >= expected.len()).then_some(()));
+        assert_eq!(record_values(&cluster, &DOUBLED), expected);
     };
     append("1\n");
-    let mut frozen = start(&cluster, &DOUBLE_RUN);
+    let mut frozen = start_member(&cluster, &DOUBLE_RUN);
     doubled(&["2"]);
     kill_process(Pid::from_child(&frozen), Signal::STOP).unwrap();
-    let mut other = start(&cluster, &DOUBLE_RUN);
+    let mut other = start_member(&cluster, &DOUBLE_RUN);
     append("2\n");
     doubled(&["2", "4"]);
     kill_process(Pid::from_child(&frozen), Signal::CONT).unwrap();
@@ -188,13 +191,13 @@ fn member_exits_on_sigterm_while_the_cluster_is_down() {
     let mut cluster = Cluster::start();
     let (stderr, input) = (cluster.path("said"), cluster.path("numbers"));
     fs::write(&input, "1\n").unwrap();
-    cluster.ok(&["append", "--producer", "numbers", input.to_str().unwrap()]);
+    cluster.run_ok(&["append", "--producer", "numbers", input.to_str().unwrap()]);
     // The member queries the cluster every second. With the longer TTL, it is already waiting for a response when it
     // loses its lock.
     let run = DOUBLE_RUN.map(|arg| if arg == "1s" { "4s" } else { arg });
     let mut member = cluster.command(&[&["--request-timeout", "10min"], &run[..]].concat());
     let mut member = member.stdout(Stdio::null()).stderr(fs::File::create(&stderr).unwrap()).spawn().unwrap();
-    wait_for("the result", || (values(&cluster, &DOUBLED) == ["2"]).then_some(()));
+    wait_for("the result", || (record_values(&cluster, &DOUBLED) == ["2"]).then_some(()));
     cluster.kill_all();
     wait_for("the member to notice", || {
         fs::read_to_string(&stderr).unwrap().contains("lost the cluster").then_some(())
@@ -208,7 +211,7 @@ fn read_only_command_runs_in_the_requested_delivery_mode() {
     let cluster = Cluster::start();
     let input = cluster.path("numbers");
     fs::write(&input, "1\n2\n3\n").unwrap();
-    cluster.ok(&["append", input.to_str().unwrap()]);
+    cluster.run_ok(&["append", input.to_str().unwrap()]);
     let count = |mode: &str, command: &str| {
         let args = ["consumer", "run", "count", "--until-end", "--mode", mode, "--", "sh", "-c", command];
         let output = cluster.run(&args);
@@ -219,10 +222,10 @@ fn read_only_command_runs_in_the_requested_delivery_mode() {
     let (code, stderr) = count("at-most-once", "wc -l >&2");
     assert!(code == 0 && stderr.contains('3'), "{stderr}");
     for (moment, expected) in [("1h", 0), ("2099-01-01T00:00:00Z", 3)] {
-        cluster.ok(&["consumer", "seek", "count", "--since", moment, "--yes"]);
-        assert_eq!(position(&cluster), expected, "{moment}");
+        cluster.run_ok(&["consumer", "seek", "count", "--since", moment, "--yes"]);
+        assert_eq!(committed_offset(&cluster), expected, "{moment}");
     }
-    cluster.ok(&["consumer", "delete", "count", "--yes"]);
+    cluster.run_ok(&["consumer", "delete", "count", "--yes"]);
     assert_eq!(cluster.run(&["consumer", "lag", "count"]).status.code(), Some(3));
 }
 
@@ -231,27 +234,27 @@ fn group_advances_past_filtered_records_and_reports_trimmed_ones() {
     let cluster = Cluster::start();
     let input = cluster.path("keyed");
     fs::write(&input, "a\t1\nb\t2\nb\t3\nb\t4\n").unwrap();
-    cluster.ok(&["append", "--key-separator", "\t", "--producer", "p", input.to_str().unwrap()]);
+    cluster.run_ok(&["append", "--key-separator", "\t", "--producer", "p", input.to_str().unwrap()]);
     let args = ["consumer", "run", "g", "--key", "a", "--until-end", "--", "python3", "-c", DOUBLE];
-    cluster.ok(&args);
-    let position = position(&cluster);
+    cluster.run_ok(&args);
+    let position = committed_offset(&cluster);
     assert!(position >= 4, "the group should have skipped the last three records, but is at {position}");
-    cluster.ok(&["trim", "--before", "4"]);
-    cluster.ok(&args);
+    cluster.run_ok(&["trim", "--before", "4"]);
+    cluster.run_ok(&args);
 
-    cluster.ok(&["consumer", "seek", "g", "4", "--yes"]);
+    cluster.run_ok(&["consumer", "seek", "g", "4", "--yes"]);
     fs::write(&input, "a\t5\n").unwrap();
-    cluster.ok(&["append", "--key-separator", "\t", "--producer", "q", input.to_str().unwrap()]);
-    let end = String::from_utf8(cluster.ok(&["tail", "--from", "-1", "-o", "json"])).unwrap();
+    cluster.run_ok(&["append", "--key-separator", "\t", "--producer", "q", input.to_str().unwrap()]);
+    let end = String::from_utf8(cluster.run_ok(&["tail", "--from", "-1", "-o", "json"])).unwrap();
     let end = serde_json::from_str::<Value>(&end).unwrap()["offset"].as_u64().unwrap() + 1;
-    cluster.ok(&["trim", "--before", &end.to_string(), "--yes"]);
+    cluster.run_ok(&["trim", "--before", &end.to_string(), "--yes"]);
     let rejected = cluster.run(&args);
     let stderr = String::from_utf8(rejected.stderr).unwrap();
     assert!(
         rejected.status.code() == Some(1) && stderr.contains("consumer seek g --skip-trimmed"),
         "{stderr}"
     );
-    let lag = String::from_utf8(cluster.ok(&["consumer", "lag", "g", "-o", "json"])).unwrap();
+    let lag = String::from_utf8(cluster.run_ok(&["consumer", "lag", "g", "-o", "json"])).unwrap();
     assert_eq!(serde_json::from_str::<Value>(&lag).unwrap()["trimmed"], 1, "{lag}");
     assert_eq!(cluster.run(&["consumer", "seek", "g", "0"]).status.code(), Some(3), "offset 0 is trimmed");
 }
@@ -260,7 +263,7 @@ fn group_advances_past_filtered_records_and_reports_trimmed_ones() {
 async fn library_consumer_recovers_its_state_and_dead_letters() {
     let cluster = Cluster::start();
     fs::write(cluster.path("orders"), "a\nb\nc\n").unwrap();
-    cluster.ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
+    cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
     let client = Client::connect(&Config::load(cluster.path("made/context.toml")).unwrap()).await.unwrap();
     let builder = || client.consumer("invoices").producer("orders");
     for expected in [1, 2] {
@@ -284,13 +287,13 @@ async fn library_consumer_recovers_its_state_and_dead_letters() {
     assert_eq!(orders.record_failure().await.unwrap(), 1);
     orders.dead_letter(last.offset, "no price").await.unwrap();
     assert!(orders.next_retry().await.unwrap().is_none());
-    assert!(client.retry_dead_letter("invoices", last.offset).await.unwrap());
+    assert!(client.dead_letters().retry("invoices", last.offset).await.unwrap());
     assert_eq!(orders.next_retry().await.unwrap(), Some(last.clone()));
     orders.commit_with(&last, [Record::new("invoice 3")]).await.unwrap();
-    assert_eq!(client.dead_letters("invoices", Offset(0)).await.unwrap(), []);
+    assert_eq!(client.dead_letters().list("invoices", Offset(0)).await.unwrap(), []);
     orders.leave().await.unwrap();
     assert_eq!(
-        values(&cluster, &["--producer", "consumer/invoices"]),
+        record_values(&cluster, &["--producer", "consumer/invoices"]),
         ["invoice 1: 0", "invoice 2: 1", "invoice 3"]
     );
 }
@@ -301,10 +304,10 @@ fn trimming_other_producers_records_does_not_stop_a_filtered_group() {
     let append = |producer: &str, count: u64| {
         let input = cluster.path(producer);
         fs::write(&input, (0..count).map(|number| format!("{number}\n")).collect::<String>()).unwrap();
-        cluster.ok(&["append", "--producer", producer, input.to_str().unwrap()]);
+        cluster.run_ok(&["append", "--producer", producer, input.to_str().unwrap()]);
     };
-    let end = || json(&cluster, &["tail", "-n", "1"])[0]["offset"].as_u64().unwrap() + 1;
-    let trim = |before: u64| cluster.ok(&["trim", "--no-wait", "--before", &before.to_string()]);
+    let end = || run_json(&cluster, &["tail", "-n", "1"])[0]["offset"].as_u64().unwrap() + 1;
+    let trim = |before: u64| cluster.run_ok(&["trim", "--no-wait", "--before", &before.to_string()]);
     let run = || run_handler(&cluster, "g", &["--producer", "orders"]);
     append("orders", 2);
     append("others", 5);
@@ -316,18 +319,18 @@ fn trimming_other_producers_records_does_not_stop_a_filtered_group() {
     append("orders", 3);
     trim(order);
     assert_eq!(run().0, 0);
-    assert_eq!(values(&cluster, &["--producer", "consumer/g"]), ["2>g"]);
+    assert_eq!(record_values(&cluster, &["--producer", "consumer/g"]), ["2>g"]);
 
     // Only records of other producers are trimmed.
     append("others", 15);
     trim(end());
-    assert_eq!(json(&cluster, &["consumer", "lag", "g"])[0]["lag"], 0);
+    assert_eq!(run_json(&cluster, &["consumer", "lag", "g"])[0]["lag"], 0);
     assert_eq!(run().0, 0);
 
     // An unprocessed order is trimmed.
     append("orders", 4);
     append("others", 20);
-    cluster.ok(&["trim", "--no-wait", "--before", &end().to_string(), "--yes"]);
+    cluster.run_ok(&["trim", "--no-wait", "--before", &end().to_string(), "--yes"]);
     let (code, stderr) = run();
     assert!(code == 1 && stderr.contains("were trimmed before this group had processed them"), "{stderr}");
 }
@@ -337,9 +340,9 @@ fn results_still_being_read_are_not_deleted_and_harmless_trims_stop_no_group() {
     let cluster = Cluster::start();
     fs::write(cluster.path("orders"), "1\n2\n").unwrap();
     fs::write(cluster.path("keyed"), "eu/1\ta\n").unwrap();
-    cluster.ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
+    cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
     let keyed = ["append", "--producer", "keyed", "--key-separator", "\t"];
-    cluster.ok(&[&keyed[..], &[cluster.path("keyed").to_str().unwrap()]].concat());
+    cluster.run_ok(&[&keyed[..], &[cluster.path("keyed").to_str().unwrap()]].concat());
     assert_eq!(run_handler(&cluster, "eu", &["--key", "eu/"]).0, 0);
     assert_eq!(run_handler(&cluster, "bills", &["--producer", "orders"]).0, 0);
 
@@ -360,61 +363,64 @@ fn results_still_being_read_are_not_deleted_and_harmless_trims_stop_no_group() {
         );
     }
     assert_eq!(run_handler(&cluster, "mails", &mails).0, 0);
-    assert_eq!(values(&cluster, &["--producer", "consumer/mails"]), ["1>bills>mails", "2>bills>mails"]);
+    assert_eq!(
+        record_values(&cluster, &["--producer", "consumer/mails"]),
+        ["1>bills>mails", "2>bills>mails"]
+    );
 
     // No group needs these records any more. The groups can continue after the trim, although they have not committed
     // past the records.
-    let end = json(&cluster, &["tail", "-n", "1"])[0]["offset"].as_u64().unwrap() + 1;
-    cluster.ok(&["trim", "--no-wait", "--before", &end.to_string()]);
+    let end = run_json(&cluster, &["tail", "-n", "1"])[0]["offset"].as_u64().unwrap() + 1;
+    cluster.run_ok(&["trim", "--no-wait", "--before", &end.to_string()]);
     for (group, flags) in [("eu", ["--key", "eu/"]), ("mails", mails)] {
-        assert_eq!(json(&cluster, &["consumer", "lag", group])[0]["lag"], 0);
+        assert_eq!(run_json(&cluster, &["consumer", "lag", group])[0]["lag"], 0);
         assert_eq!(run_handler(&cluster, group, &flags), (0, String::new()));
     }
-    cluster.ok(&["consumer", "delete", "bills", "--yes"]);
+    cluster.run_ok(&["consumer", "delete", "bills", "--yes"]);
 }
 
 #[test]
 fn invoice_numbers_are_gapless_whichever_process_is_killed() {
-    let (orders, kills) = (env_or("SEQUOR_TEST_RECORDS", 2000), env_or("SEQUOR_TEST_KILLS", 6));
+    let (orders, kills) = (env_number_or("SEQUOR_TEST_RECORDS", 2000), env_number_or("SEQUOR_TEST_KILLS", 6));
     let program = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/examples/invoices.py");
     let run = ["consumer", "run", "invoices", "--producer", "orders", "--ttl", "3s", "--state", "1", "--"];
     let run = [&run[..], &["python3", program]].concat();
     let cluster = Cluster::start();
     let input = cluster.path("orders");
-    let mut runner = start(&cluster, &run);
+    let mut runner = start_member(&cluster, &run);
     for kill in 0..=kills {
         // Append new orders in each round, so that every kill happens while orders are still unprocessed.
         let end = orders * (kill + 1) / (kills + 1);
         fs::write(&input, (0..end).map(|number| format!("{number}\n")).collect::<String>()).unwrap();
-        let written = values(&cluster, &["--producer", "consumer/invoices"]).len();
-        cluster.ok(&["append", "--producer", "orders", input.to_str().unwrap()]);
+        let written = record_values(&cluster, &["--producer", "consumer/invoices"]).len();
+        cluster.run_ok(&["append", "--producer", "orders", input.to_str().unwrap()]);
         if kill == kills {
             break;
         }
         let has_new_invoice = |runner: &mut Child| {
             if runner.try_wait().unwrap().is_some() {
-                *runner = start(&cluster, &run);
+                *runner = start_member(&cluster, &run);
             }
-            let newest = cluster.ok(&["tail", "--producer", "consumer/invoices", "-n", "1"]);
+            let newest = cluster.run_ok(&["tail", "--producer", "consumer/invoices", "-n", "1"]);
             let newest = serde_json::from_slice::<Value>(&newest).ok()?["invoice"].as_u64()?;
             (newest > written as u64).then_some(())
         };
         wait_for("an invoice", || has_new_invoice(&mut runner));
         let victim = match kill % 3 {
-            0 => command_of(&runner),
+            0 => handler_pid(&runner),
             1 => child_of(Pid::from_child(&runner)),
             _ => None,
         };
         // The victim may have just exited by itself.
         let _gone = kill_process(victim.unwrap_or(Pid::from_child(&runner)), Signal::KILL);
         runner.wait().unwrap();
-        runner = start(&cluster, &run);
+        runner = start_member(&cluster, &run);
     }
     let invoices = wait_for("all invoices", || {
         if runner.try_wait().unwrap().is_some() {
-            runner = start(&cluster, &run);
+            runner = start_member(&cluster, &run);
         }
-        let invoices = values(&cluster, &["--producer", "consumer/invoices"]);
+        let invoices = record_values(&cluster, &["--producer", "consumer/invoices"]);
         (invoices.len() as u64 >= orders).then_some(invoices)
     });
     runner.kill().unwrap();
@@ -427,13 +433,13 @@ fn invoice_numbers_are_gapless_whichever_process_is_killed() {
 fn groups_that_consume_each_others_results_terminate() {
     let cluster = Cluster::start();
     fs::write(cluster.path("hello"), "hello\n").unwrap();
-    cluster.ok(&["append", cluster.path("hello").to_str().unwrap()]);
+    cluster.run_ok(&["append", cluster.path("hello").to_str().unwrap()]);
     let mut all = Vec::new();
     loop {
         for group in ["a", "b", "c"] {
             assert_eq!(run_handler(&cluster, group, &[]).0, 0);
         }
-        let before = std::mem::replace(&mut all, values(&cluster, &[]));
+        let before = std::mem::replace(&mut all, record_values(&cluster, &[]));
         assert!(all.len() <= 16, "a group processes its own results in a cycle: {all:?}");
         if all == before {
             break;
@@ -446,7 +452,7 @@ fn groups_that_consume_each_others_results_terminate() {
         ["", "a", "ab", "abc", "ac", "acb", "b", "ba", "bac", "bc", "bca", "c", "ca", "cab", "cb", "cba"];
     assert_eq!(all, chains.map(|chain| format!("hello{chain}")));
     // No group has any lag, although all groups have appended results since.
-    for group in json(&cluster, &["consumer", "list"]) {
+    for group in run_json(&cluster, &["consumer", "list"]) {
         assert_eq!(group["lag"], 0, "{group}");
     }
 }
@@ -455,9 +461,10 @@ fn groups_that_consume_each_others_results_terminate() {
 fn failing_record_is_dead_lettered_and_can_be_retried() {
     let cluster = Cluster::start();
     fs::write(cluster.path("orders"), "1\nunlucky\n2\nbad\n3\n").unwrap();
-    cluster.ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
-    let dead_letters = |flags: &[&str]| json(&cluster, &[&["consumer", "dead-letters", "g"], flags].concat());
-    let results = || values(&cluster, &["--producer", "consumer/g"]);
+    cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
+    let dead_letters =
+        |flags: &[&str]| run_json(&cluster, &[&["consumer", "dead-letters", "g"], flags].concat());
+    let results = || record_values(&cluster, &["--producer", "consumer/g"]);
     let orders = ["--producer", "orders", "--max-attempts", "2"];
 
     let (code, stderr) = run_handler(&cluster, "g", &orders);
@@ -467,25 +474,25 @@ fn failing_record_is_dead_lettered_and_can_be_retried() {
     let all = dead_letters(&[]);
     assert_eq!((all.len(), &all[0]["record"]["value"]), (1, &Value::from("bad")), "{all:?}");
     assert!(all[0]["reason"].as_str().unwrap().ends_with("exited with code 1: cannot read bad"), "{all:?}");
-    assert_eq!(json(&cluster, &["consumer", "lag", "g"])[0]["dead_letters"], 1);
+    assert_eq!(run_json(&cluster, &["consumer", "lag", "g"])[0]["dead_letters"], 1);
     let check = String::from_utf8(cluster.run(&["check"]).stdout).unwrap();
     assert!(check.contains("the consumer group g has dead-lettered 1 record"), "{check}");
 
     // After a seek backwards, the group processes the dead letter like any other record.
-    cluster.ok(&["consumer", "seek", "g", "3", "--yes"]);
+    cluster.run_ok(&["consumer", "seek", "g", "3", "--yes"]);
     assert_eq!(dead_letters(&[]).len(), 0);
     assert_eq!((run_handler(&cluster, "g", &orders).0, dead_letters(&[]).len()), (1, 1));
 
     // A retry fails again, and the record stays a dead letter. The group keeps it even after a trim.
-    let end = json(&cluster, &["tail", "-n", "1"])[0]["offset"].as_u64().unwrap() + 1;
-    cluster.ok(&["trim", "--no-wait", "--before", &end.to_string()]);
-    cluster.ok(&["consumer", "dead-letters", "g", "3", "--retry"]);
+    let end = run_json(&cluster, &["tail", "-n", "1"])[0]["offset"].as_u64().unwrap() + 1;
+    cluster.run_ok(&["trim", "--no-wait", "--before", &end.to_string()]);
+    cluster.run_ok(&["consumer", "dead-letters", "g", "3", "--retry"]);
     let before = failed();
     assert_eq!(run_handler(&cluster, "g", &orders).0, 1);
     assert_eq!((failed(), dead_letters(&[]).len()), (before + 1, 1));
 
     fs::write(cluster.path("fixed"), "").unwrap();
-    cluster.ok(&["consumer", "dead-letters", "g", "--retry"]);
+    cluster.run_ok(&["consumer", "dead-letters", "g", "--retry"]);
     assert_eq!(run_handler(&cluster, "g", &orders).0, 0);
     assert_eq!((results(), dead_letters(&[]).len()), (vec!["bad>g".to_owned()], 0));
     assert_eq!(cluster.run(&["consumer", "dead-letters", "g", "3", "--retry"]).status.code(), Some(3));
@@ -495,12 +502,12 @@ fn failing_record_is_dead_lettered_and_can_be_retried() {
 fn failures_are_counted_across_members_and_only_if_the_record_causes_them() {
     let cluster = Cluster::start();
     fs::write(cluster.path("orders"), "bad\n").unwrap();
-    cluster.ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
+    cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
     let run = ["consumer", "run", "g", "--producer", "orders", "--max-attempts", "100"];
     let run = [&run[..], &["--", "python3", "-c", HANDLER, "g"]].concat();
     let mut first =
         cluster.command(&run).current_dir(cluster.path("")).stderr(Stdio::null()).spawn().unwrap();
-    let failures = || json(&cluster, &["consumer", "list"]).first()?["failures"].as_u64();
+    let failures = || run_json(&cluster, &["consumer", "list"]).first()?["failures"].as_u64();
     wait_for("two failures", || failures().filter(|failures| *failures >= 2));
     kill_process(Pid::from_child(&first), Signal::TERM).unwrap();
     assert_eq!(
@@ -514,19 +521,19 @@ fn failures_are_counted_across_members_and_only_if_the_record_causes_them() {
     assert!(code == 1 && stderr.contains("dead-lettered") && !stderr.contains("retrying in"), "{stderr}");
 
     // A command that fails even without a record causes no dead letter.
-    cluster.ok(&["consumer", "seek", "g", "0", "--yes"]);
+    cluster.run_ok(&["consumer", "seek", "g", "0", "--yes"]);
     let broken = ["--producer", "orders", "--max-attempts", "1", "--until-end", "--", "sh", "-c", "exit 7"];
     let broken = cluster.run(&[&["consumer", "run", "g"], &broken[..]].concat());
     let stderr = String::from_utf8(broken.stderr).unwrap();
     assert!(broken.status.code() == Some(7) && stderr.contains("also fails on empty input"), "{stderr}");
-    assert_eq!(json(&cluster, &["consumer", "lag", "g"])[0]["position"], 0);
+    assert_eq!(run_json(&cluster, &["consumer", "lag", "g"])[0]["position"], 0);
 }
 
 #[test]
 fn failing_member_reports_the_cause_and_how_to_continue() {
     let cluster = Cluster::start();
     fs::write(cluster.path("orders"), "0\n1\n2\n").unwrap();
-    cluster.ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
+    cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
     let python = |program: &str| format!("import sys, json, os, time\nfor line in sys.stdin:\n  {program}");
     let large =
         "print(json.dumps({'ack': json.loads(line)['offset'], 'results': ['x' * 600000] * 2}), flush=True)";
@@ -557,7 +564,7 @@ fn group_skips_or_repeats_records_only_on_explicit_request() {
     let cluster = Cluster::start();
     for producer in ["a", "b"] {
         fs::write(cluster.path(producer), format!("{producer}1\n{producer}2\n")).unwrap();
-        cluster.ok(&["append", "--producer", producer, cluster.path(producer).to_str().unwrap()]);
+        cluster.run_ok(&["append", "--producer", producer, cluster.path(producer).to_str().unwrap()]);
     }
     let rejected = |args: &[&str]| {
         let output = cluster.run(args);
@@ -565,7 +572,7 @@ fn group_skips_or_repeats_records_only_on_explicit_request() {
         assert_eq!(output.status.code(), Some(3), "{stderr}");
         stderr
     };
-    let results = || values(&cluster, &["--producer", "consumer/g"]);
+    let results = || record_values(&cluster, &["--producer", "consumer/g"]);
 
     // With a typo in the producer name, the group skips all records.
     let (code, stderr) = run_handler(&cluster, "g", &["--producer", "bb"]);
@@ -579,7 +586,7 @@ fn group_skips_or_repeats_records_only_on_explicit_request() {
     assert_eq!(results(), [""; 0]);
     let stderr = rejected(&["consumer", "seek", "g", "0"]);
     assert!(stderr.contains("again") && stderr.contains("--yes"), "{stderr}");
-    cluster.ok(&["consumer", "seek", "g", "0", "--yes"]);
+    cluster.run_ok(&["consumer", "seek", "g", "0", "--yes"]);
     let forward = String::from_utf8(cluster.run(&["consumer", "seek", "g", "3"]).stderr).unwrap();
     assert!(forward.contains("skips 1 record that it has not processed, starting at offset 2"), "{forward}");
     assert_eq!(run_handler(&cluster, "g", &["--producer", "b"]).0, 0);
@@ -598,7 +605,7 @@ fn group_skips_or_repeats_records_only_on_explicit_request() {
 fn append(cluster: &Cluster, producer: &str, lines: &str) {
     let input = cluster.path("input");
     fs::write(&input, lines).unwrap();
-    cluster.ok(&[
+    cluster.run_ok(&[
         "append",
         "--producer",
         producer,
@@ -647,7 +654,7 @@ async fn only_a_group_that_missed_records_stops_and_it_resumes_without_duplicate
     }
 
     // A new producer reuses the name, and writes as many records as the first one.
-    cluster.ok(&["producer", "retire", "daily", "--delete", "--yes"]);
+    cluster.run_ok(&["producer", "retire", "daily", "--delete", "--yes"]);
     append(&cluster, "daily", "eu\ttuesday\n");
     trim_all(&cluster).await;
     append(&cluster, "daily", "eu\twednesday\n");
@@ -664,7 +671,7 @@ async fn only_a_group_that_missed_records_stops_and_it_resumes_without_duplicate
         assert!(skipped.contains("skips 1 record that"), "{skipped}");
         assert_eq!(run_handler(&cluster, group, flags).0, 0);
         assert_eq!(
-            values(&cluster, &["--producer", &format!("consumer/{group}*")]),
+            record_values(&cluster, &["--producer", &format!("consumer/{group}*")]),
             [format!("wednesday>{group}")]
         );
     }
@@ -682,7 +689,7 @@ fn check_reports_a_stalled_group_and_lag_counts_only_its_records() {
         Some(1)
     );
     noise();
-    assert_eq!(json(&cluster, &["consumer", "list"])[0]["lag"], 10);
+    assert_eq!(run_json(&cluster, &["consumer", "list"])[0]["lag"], 10);
     let found = findings(&cluster, &["--group-wait", "25h"]);
     assert!(found.len() == 1 && found[0].ends_with("the command exited with code 1"), "{found:?}");
 
@@ -703,7 +710,7 @@ fn largest_record_can_be_dead_lettered_and_survives_a_trim() {
     let cluster = Cluster::start();
     let (input, value) = (cluster.path("large"), format!("bad{}", "x".repeat(982_909)));
     fs::write(&input, format!("{value}\n")).unwrap();
-    cluster.ok(&["append", "--producer", "large", input.to_str().unwrap()]);
+    cluster.run_ok(&["append", "--producer", "large", input.to_str().unwrap()]);
     let run = |program: &str| {
         let flags =
             ["--producer", "large", "--until-end", "--max-attempts", "1", "--", "python3", "-c", program];
@@ -711,13 +718,13 @@ fn largest_record_can_be_dead_lettered_and_survives_a_trim() {
     };
     let stderr = String::from_utf8(run("import sys; sys.exit(bool(sys.stdin.readline()))").stderr).unwrap();
     assert!(stderr.contains("dead-lettered 1 record") && !stderr.contains("--max-attempts"), "{stderr}");
-    cluster.ok(&["trim", "--no-wait", "--before", "1"]);
-    assert!(json(&cluster, &["consumer", "dead-letters", "g"])[0]["record"]["value"] == value);
-    cluster.ok(&["consumer", "dead-letters", "g", "--retry"]);
+    cluster.run_ok(&["trim", "--no-wait", "--before", "1"]);
+    assert!(run_json(&cluster, &["consumer", "dead-letters", "g"])[0]["record"]["value"] == value);
+    cluster.run_ok(&["consumer", "dead-letters", "g", "--retry"]);
     let measure = "import sys, json\nfor line in sys.stdin: \
         print(json.dumps({'ack': 0, 'results': [str(len(json.loads(line)['value']))]}), flush=True)";
     assert!(run(measure).status.success());
-    assert_eq!(values(&cluster, &["--producer", "consumer/g"]), ["982912"]);
+    assert_eq!(record_values(&cluster, &["--producer", "consumer/g"]), ["982912"]);
     assert_eq!(findings(&cluster, &[]), [""; 0]);
 }
 
@@ -759,7 +766,7 @@ fn members_share_partitions_and_rebalance() {
         orders.iter().enumerate().map(|(number, order)| format!("customer {}\t{order}\n", number % 20));
     fs::write(cluster.path("orders"), lines.collect::<String>()).unwrap();
     let file = cluster.path("orders");
-    cluster.ok(&["append", "--producer", "orders", "--key-separator", "\t", file.to_str().unwrap()]);
+    cluster.run_ok(&["append", "--producer", "orders", "--key-separator", "\t", file.to_str().unwrap()]);
     let slow = HANDLER.replace("    value =", "    time.sleep(0.02)\n    value =");
     let run = |partitions: &'static str, command: &str| {
         let flags = ["--producer", "orders", "--ttl", "1s", "--prefetch", "2", "--until-end"];
@@ -772,7 +779,7 @@ fn members_share_partitions_and_rebalance() {
     };
     // Returns the process that owns each partition.
     let holders = || {
-        let groups = String::from_utf8(cluster.ok(&["consumer", "list"])).unwrap();
+        let groups = String::from_utf8(cluster.run_ok(&["consumer", "list"])).unwrap();
         let member = |line: &str| line.rsplit_once("process ").map(|(_, member)| member.trim().to_owned());
         groups.lines().filter_map(member).collect::<Vec<_>>()
     };
@@ -798,11 +805,11 @@ fn members_share_partitions_and_rebalance() {
         let output = member.wait_with_output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }
-    let mut results = values(&cluster, &["--producer", "consumer/bill/*"]);
+    let mut results = record_values(&cluster, &["--producer", "consumer/bill/*"]);
     results.sort_unstable();
     let expected: Vec<_> = orders.iter().map(|order| format!("{order}>bill")).collect();
     assert_eq!(results, expected);
-    let lag = &json(&cluster, &["consumer", "lag", "bill"])[0];
+    let lag = &run_json(&cluster, &["consumer", "lag", "bill"])[0];
     assert!(lag["group"] == "bill" && lag["lag"] == 0, "{lag}");
 
     let alone = run("", HANDLER).wait_with_output().unwrap();
@@ -810,7 +817,7 @@ fn members_share_partitions_and_rebalance() {
     assert!(alone.status.code() == Some(3) && stderr.contains("--partitions 4"), "{stderr}");
     let later: String = (0..20).map(|number| format!("customer {number}\tlater order\n")).collect();
     fs::write(&file, format!("customer 1\tbad order\n{later}")).unwrap();
-    cluster.ok(&[
+    cluster.run_ok(&[
         "append",
         "--producer",
         "orders",
@@ -822,7 +829,7 @@ fn members_share_partitions_and_rebalance() {
     wait_for("another partition to pass the bad order", || {
         let failed = run("4", HANDLER).wait_with_output().unwrap();
         assert_eq!(failed.status.code(), Some(1), "{failed:?}");
-        (values(&cluster, &["--producer", "consumer/bill/*"]).len() > 300).then_some(())
+        (record_values(&cluster, &["--producer", "consumer/bill/*"]).len() > 300).then_some(())
     });
     assert_eq!(
         run("8", HANDLER).wait().unwrap().code(),
@@ -834,10 +841,10 @@ fn members_share_partitions_and_rebalance() {
         let output = run(partitions, HANDLER).wait_with_output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }
-    assert_eq!(json(&cluster, &["consumer", "list"]).len(), 8);
-    assert_eq!(values(&cluster, &["--producer", "consumer/bill/*"]).len(), 321);
-    cluster.ok(&["consumer", "delete", "bill", "--yes"]);
-    assert_eq!(json(&cluster, &["consumer", "list"]).len(), 0);
+    assert_eq!(run_json(&cluster, &["consumer", "list"]).len(), 8);
+    assert_eq!(record_values(&cluster, &["--producer", "consumer/bill/*"]).len(), 321);
+    cluster.run_ok(&["consumer", "delete", "bill", "--yes"]);
+    assert_eq!(run_json(&cluster, &["consumer", "list"]).len(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -848,7 +855,7 @@ async fn results_of_a_transaction_are_committed_together_or_not_at_all() {
     let records = records.map(|(value, txn)| Record::new(value).with_header("txn", txn));
     client.producer("bank").open().await.unwrap().append_batch(records).await.unwrap();
     let run = || run_handler(&cluster, "g", &["--whole-transactions", "--prefetch", "1"]).0;
-    let results = || values(&cluster, &["--producer", "consumer/g"]);
+    let results = || record_values(&cluster, &["--producer", "consumer/g"]);
     assert_eq!((run(), results()), (1, vec!["a>g".to_owned(), "b>g".to_owned()]));
     fs::write(cluster.path("fixed"), "").unwrap();
     assert_eq!(run(), 0);

@@ -16,7 +16,7 @@ use sequor_jobs::{
 };
 
 use crate::{
-    cluster::{Cluster, env_or, sequor, wait_for},
+    cluster::{Cluster, env_number_or, sequor, wait_for},
     monitoring::get,
 };
 
@@ -29,8 +29,8 @@ fn now_ms() -> i64 {
 #[test]
 fn each_scheduled_run_executes_at_most_once_despite_killed_workers() {
     let mut cluster = Cluster::start();
-    cluster.leader();
-    let (ran, count) = (cluster.path("ran"), env_or("SEQUOR_TEST_RUNS", 30));
+    cluster.wait_for_leader();
+    let (ran, count) = (cluster.path("ran"), env_number_or("SEQUOR_TEST_RUNS", 30));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let config = Config::load(cluster.path("made/context.toml")).unwrap();
     let schedules = ScheduleClient::new(&runtime.block_on(Client::connect(&config)).unwrap());
@@ -58,7 +58,7 @@ fn each_scheduled_run_executes_at_most_once_despite_killed_workers() {
             victim.wait().unwrap();
             workers.push(start(&cluster));
             if killed == 1 {
-                let leader = cluster.leader();
+                let leader = cluster.wait_for_leader();
                 cluster.kill(leader);
                 cluster.launch(leader);
             }
@@ -89,7 +89,7 @@ fn each_scheduled_run_executes_at_most_once_despite_killed_workers() {
 #[test]
 fn a_schedule_is_added_listed_paused_and_removed() {
     let cluster = Cluster::start();
-    let text = |args: &[&str]| String::from_utf8(cluster.ok(args)).unwrap();
+    let text = |args: &[&str]| String::from_utf8(cluster.run_ok(args)).unwrap();
     let add = [
         "cron",
         "add",
@@ -120,11 +120,11 @@ fn a_schedule_is_added_listed_paused_and_removed() {
 #[test]
 fn run_that_no_worker_may_execute_expires_with_the_reason() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let allowed = cluster.path("allowed");
     fs::write(&allowed, "/bin/true\n").unwrap();
-    cluster.ok(&["cron", "add", "report", "* * * * *", "--", "/bin/report"]);
-    let text = |args: &[&str]| String::from_utf8(cluster.ok(args)).unwrap();
+    cluster.run_ok(&["cron", "add", "report", "* * * * *", "--", "/bin/report"]);
+    let text = |args: &[&str]| String::from_utf8(cluster.run_ok(args)).unwrap();
     assert!(
         text(&["cron", "list"]).contains("blocked: no worker (`sequor cron run`) is running"),
         "{}",
@@ -136,7 +136,7 @@ fn run_that_no_worker_may_execute_expires_with_the_reason() {
     let config = Config::load(cluster.path("made/context.toml")).unwrap();
     let schedules = ScheduleClient::new(&runtime.block_on(Client::connect(&config)).unwrap());
     let (_, schedule) = runtime.block_on(schedules.list()).unwrap().items.remove(0);
-    cluster.ok(&["cron", "remove", "report"]);
+    cluster.run_ok(&["cron", "remove", "report"]);
     runtime.block_on(schedules.add("report", schedule, now_ms() - MINUTE_MS)).unwrap();
 
     let run = ["cron", "run", "--expire", "3s", "--allow", allowed.to_str().unwrap()];
@@ -191,7 +191,7 @@ pub(crate) fn metrics(log: &Path) -> String {
 #[test]
 fn failing_command_shows_in_list_history_check_log_and_metrics() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let text = |args: &[&str]| String::from_utf8(cluster.run(args).stdout).unwrap();
     add_due_schedule(
         &cluster,
@@ -249,7 +249,7 @@ fn failing_command_shows_in_list_history_check_log_and_metrics() {
 #[test]
 fn command_ends_on_timeout_on_cancel_and_with_its_worker() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let text = |args: &[&str]| String::from_utf8(cluster.run(args).stdout).unwrap();
     let history = |name: &str, words: &str| {
         wait_for(words, || Some(text(&["cron", "history", name])).filter(|history| history.contains(words)));
@@ -273,7 +273,7 @@ fn command_ends_on_timeout_on_cancel_and_with_its_worker() {
     let cancelled = text(&["cron", "cancel", "sync"]);
     assert!(cancelled.contains(", was stopped on "), "{cancelled}");
     history("sync", "a user cancelled it");
-    cluster.ok(&["cron", "remove", "sync"]);
+    cluster.run_ok(&["cron", "remove", "sync"]);
 
     let started = cluster.path("started");
     let script = format!("touch {}; sleep 600", started.display());
@@ -291,7 +291,7 @@ fn command_ends_on_timeout_on_cancel_and_with_its_worker() {
 #[test]
 fn missing_worker_or_flags_produce_helpful_messages() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let added = cluster.run(&["cron", "add", "report", "0 0 1 1 *", "--", "true"]);
     let stderr = String::from_utf8_lossy(&added.stderr);
     assert!(
@@ -304,15 +304,15 @@ fn missing_worker_or_flags_produce_helpful_messages() {
     assert!(stderr.contains("--allow FILE") && stderr.contains("--allow-any"), "{stderr}");
     let rejected = cluster.run(&["cron", "add", "report", "0 1 1 1 *", "--", "true"]);
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("--replace"), "{rejected:?}");
-    let changed = cluster.ok(&["cron", "add", "report", "0 1 1 1 *", "--replace", "--", "true"]);
+    let changed = cluster.run_ok(&["cron", "add", "report", "0 1 1 1 *", "--replace", "--", "true"]);
     assert!(String::from_utf8_lossy(&changed).contains("-01-01T01:00:00Z"), "{changed:?}");
 }
 
 #[test]
 fn failed_run_is_checked_retried_and_resolved_like_any_task() {
     let cluster = Cluster::start();
-    cluster.leader();
-    let text = |args: &[&str]| String::from_utf8(cluster.ok(args)).unwrap();
+    cluster.wait_for_leader();
+    let text = |args: &[&str]| String::from_utf8(cluster.run_ok(args)).unwrap();
     let history = |name: &str, words: &str| {
         wait_for(words, || {
             text(&["cron", "history", name]).lines().find(|line| line.contains(words)).map(str::to_owned)
@@ -336,7 +336,7 @@ fn failed_run_is_checked_retried_and_resolved_like_any_task() {
 
     let unknown = history("mail", "  unknown  ");
     fs::write(cluster.path("repaired"), "").unwrap();
-    cluster.ok(&["cron", "resolve", "mail", unknown.split_whitespace().next().unwrap(), "again"]);
+    cluster.run_ok(&["cron", "resolve", "mail", unknown.split_whitespace().next().unwrap(), "again"]);
     history("mail", "done after 2 attempts");
     worker.kill().unwrap();
     worker.wait().unwrap();
@@ -347,7 +347,7 @@ fn undecodable_schedule_is_reported_while_the_others_run() {
     const KEY: &str = r"\x00cron\x00definition\x00bill\x00";
 
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     for name in ["bill", "report"] {
         add_due_schedule(&cluster, name, &["true"], default_schedule());
     }
@@ -388,7 +388,7 @@ fn rule_of_one_schedule_is_enough_to_manage_it() {
             .unwrap()
             .success()
     );
-    cluster.ok(&["access", "grant", "one", "cron nightly"]);
+    cluster.run_ok(&["access", "grant", "one", "cron nightly"]);
     add_due_schedule(&cluster, "nightly", &["true"], default_schedule());
 
     for (command, code) in [

@@ -12,34 +12,34 @@ use rustix::process::Signal;
 use sequor_cli_common::free_ports::free_addresses;
 use serde_json::Value;
 
-use crate::cluster::{interrupt, send, sequor, wait_for};
+use crate::cluster::{interrupt_signal, send_signal, sequor, wait_for};
 
 /// A running `sequor dev` that is ready. It is killed when dropped.
 struct Dev {
     child: Child,
-    ready: Value,
+    ready_json: Value,
 }
 
 impl Dev {
     /// Starts `sequor dev` in the working directory `working_dir`, and waits for its ready line.
     fn start(working_dir: &Path, args: &[&str]) -> Self {
-        let mut command = dev(working_dir, args);
+        let mut command = dev_command(working_dir, args);
         let mut child = command.args(["-o", "json"]).stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
         match serde_json::from_str(&line) {
-            Ok(ready) => Self { child, ready },
+            Ok(ready_json) => Self { child, ready_json },
             Err(error) => panic!("{line:?}: {error}: {:?}", child.wait_with_output()),
         }
     }
 
     fn address(&self, broker: usize) -> SocketAddr {
-        self.ready["brokers"][broker]["address"].as_str().unwrap().parse().unwrap()
+        self.ready_json["brokers"][broker]["address"].as_str().unwrap().parse().unwrap()
     }
 
     /// Sends a signal and waits for the process to exit. Returns its exit code, or `None` if the signal killed it.
     fn stop(mut self, signal: Signal) -> Option<i32> {
-        send(&self.child, signal);
+        send_signal(&self.child, signal);
         wait_for("dev to exit", || self.child.try_wait().unwrap()).code()
     }
 }
@@ -52,15 +52,15 @@ impl Drop for Dev {
     }
 }
 
-fn dev(working_dir: &Path, args: &[&str]) -> Command {
+fn dev_command(working_dir: &Path, args: &[&str]) -> Command {
     let mut command = sequor();
     command.current_dir(working_dir).arg("dev").args(args).stdin(Stdio::null());
     command
 }
 
 /// Runs a `sequor dev` that is expected to fail. Returns its exit code and stderr.
-fn failing_dev(working_dir: &Path, args: &[&str]) -> (i32, String) {
-    let output = dev(working_dir, args).output().unwrap();
+fn run_failing_dev(working_dir: &Path, args: &[&str]) -> (i32, String) {
+    let output = dev_command(working_dir, args).output().unwrap();
     assert!(output.stdout.is_empty());
     (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
 }
@@ -95,7 +95,7 @@ fn free_ports() -> SocketAddr {
     free_addresses(3).unwrap()[0]
 }
 
-fn files(dir: &Path) -> usize {
+fn count_files(dir: &Path) -> usize {
     fs::read_dir(dir).unwrap().count()
 }
 
@@ -106,7 +106,7 @@ fn detached_cluster_runs_in_the_background_until_it_is_stopped() {
     let dev = |args: &[&str]| {
         // `output()` returns although the cluster keeps running, because no background process inherits the stdout and
         // stderr pipes.
-        let output = dev(working_dir, args).output().unwrap();
+        let output = dev_command(working_dir, args).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
         (output.status.code().unwrap(), text(output.stdout) + &text(output.stderr))
     };
@@ -120,7 +120,7 @@ fn detached_cluster_runs_in_the_background_until_it_is_stopped() {
     assert_eq!(dev(&["--stop"]), (0, "./sequor-dev: stopped\n".to_owned()));
     assert_eq!(dev(&["--stop"]), (0, "./sequor-dev: `sequor dev` is not running\n".to_owned()));
     assert!(working_dir.join("sequor-dev/dev.log").exists());
-    assert_eq!(files(working_dir), 1, "nothing is left beside the directory");
+    assert_eq!(count_files(working_dir), 1, "nothing is left beside the directory");
 }
 
 #[test]
@@ -142,9 +142,9 @@ fn appended_records_survive_a_restart() {
     let temp_dir = tempfile::tempdir().unwrap();
     let (working_dir, listen) = (temp_dir.path(), free_ports());
     let first = Dev::start(working_dir, &["--listen", &listen.to_string()]);
-    assert_eq!(first.ready["brokers"].as_array().unwrap().len(), 3);
+    assert_eq!(first.ready_json["brokers"].as_array().unwrap().len(), 3);
     assert_eq!((first.address(0), first.address(2).port()), (listen, listen.port() + 2));
-    assert_eq!(first.ready["context"], "./sequor-dev/context.toml");
+    assert_eq!(first.ready_json["context"], "./sequor-dev/context.toml");
     assert!(append(working_dir, "a\nb\n").contains("appended 2 in"));
     assert_eq!(tail(working_dir), "a\nb\n");
     assert_eq!(first.stop(Signal::TERM), Some(0));
@@ -154,7 +154,7 @@ fn appended_records_survive_a_restart() {
     assert_eq!(tail(working_dir), "a\nb\n");
     let summary = append(working_dir, "a\nb\nc\n");
     assert!(summary.contains("2 lines were already there; appended 1 in"), "{summary}");
-    assert_eq!(again.stop(interrupt()), Some(0));
+    assert_eq!(again.stop(interrupt_signal()), Some(0));
 }
 
 /// Runs `cp -r project other`.
@@ -164,7 +164,7 @@ fn copy(project: &Path, other: &Path) {
 
 /// Checks that a write in `working_dir` is rejected because the running cluster belongs to another copy of the
 /// directory. Returns the error message.
-fn rejected_as_a_copy(working_dir: &Path) -> String {
+fn assert_rejected_as_copy(working_dir: &Path) -> String {
     let output = sequor().current_dir(working_dir).args(["kv", "put", "k", "v"]).output().unwrap();
     let message = String::from_utf8(output.stderr).unwrap();
     assert!(!output.status.success() && message.contains("runs from another copy of"), "{message}");
@@ -180,7 +180,7 @@ fn copied_project_directory_never_writes_to_the_cluster_of_the_other_copy() {
     append(&project, "a\n");
     copy(&project, &other);
 
-    let message = rejected_as_a_copy(&other);
+    let message = assert_rejected_as_copy(&other);
     assert!(message.contains("`sequor dev --stop` in the other directory, then `sequor dev`"), "{message}");
     run_in(&project, &["dev", "--stop"], "");
     drop(original);
@@ -188,7 +188,8 @@ fn copied_project_directory_never_writes_to_the_cluster_of_the_other_copy() {
     append(&other, "a\nb\n");
 
     // Now the original directory must not reach the running cluster.
-    let (message, dir) = (rejected_as_a_copy(&project), project.join("sequor-dev").canonicalize().unwrap());
+    let (message, dir) =
+        (assert_rejected_as_copy(&project), project.join("sequor-dev").canonicalize().unwrap());
     assert!(message.contains(&format!("delete {}, which loses the data", dir.display())), "{message}");
     assert!(message.contains("`sequor dev --listen "), "{message}");
     fs::remove_dir_all(dir).unwrap();
@@ -210,7 +211,7 @@ fn moved_or_symlinked_project_directory_keeps_its_cluster() {
     assert_eq!(tail(&linked), "a\n");
     // A copy at the original path is still a copy.
     copy(&moved, &project);
-    rejected_as_a_copy(&project);
+    assert_rejected_as_copy(&project);
 }
 
 #[test]
@@ -255,12 +256,12 @@ fn prints_one_status_line_without_a_terminal() {
     let temp_dir = tempfile::tempdir().unwrap();
     let (working_dir, listen) = (temp_dir.path(), free_ports().to_string());
     // Log only errors, because a warning about a slow disk would be legitimate.
-    let mut command = dev(working_dir, &["--brokers", "1", "--listen", &listen, "--log", "error"]);
+    let mut command = dev_command(working_dir, &["--brokers", "1", "--listen", &listen, "--log", "error"]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut stderr = BufReader::new(child.stderr.take().unwrap()).lines();
     assert_eq!(stderr.next().unwrap().unwrap(), "1 broker in ./sequor-dev; broker 1 is the leader");
     append(working_dir, "a\n");
-    send(&child, Signal::TERM);
+    send_signal(&child, Signal::TERM);
     let output = child.wait_with_output().unwrap();
     assert_eq!((output.status.code(), output.stdout, stderr.count()), (Some(0), vec![], 0));
 }
@@ -270,24 +271,24 @@ fn running_or_mismatched_cluster_exits_with_code_3() {
     let temp_dir = tempfile::tempdir().unwrap();
     let (working_dir, listen) = (temp_dir.path(), free_ports().to_string());
     let running = Dev::start(working_dir, &["--brokers", "1", "--listen", &listen]);
-    let (code, stderr) = failing_dev(working_dir, &[]);
+    let (code, stderr) = run_failing_dev(working_dir, &[]);
     assert_eq!(code, 3, "{stderr}");
     assert!(stderr.contains("./sequor-dev is in use"), "{stderr}");
     append(working_dir, "a\n");
     assert_eq!(running.stop(Signal::TERM), Some(0));
 
     for (args, found) in [(["--brokers", "3"], "1 broker,"), (["--listen", "127.0.0.1:1"], &*listen)] {
-        let (code, stderr) = failing_dev(working_dir, &args);
+        let (code, stderr) = run_failing_dev(working_dir, &args);
         assert_eq!(code, 3, "{stderr}");
         assert!(stderr.contains(found) && stderr.contains(args[1]), "{stderr}");
     }
 
     fs::create_dir(working_dir.join("other")).unwrap();
     fs::write(working_dir.join("other/precious"), "x").unwrap();
-    let (code, stderr) = failing_dev(working_dir, &["--data", "other"]);
+    let (code, stderr) = run_failing_dev(working_dir, &["--data", "other"]);
     assert_eq!(code, 3, "{stderr}");
     assert!(stderr.contains("other is not empty"), "{stderr}");
-    assert_eq!(files(&working_dir.join("other")), 1, "the directory is unchanged");
+    assert_eq!(count_files(&working_dir.join("other")), 1, "the directory is unchanged");
 }
 
 #[test]
@@ -296,19 +297,23 @@ fn port_in_use_is_named_and_no_files_are_created() {
     let (working_dir, listen) = (temp_dir.path(), free_ports());
     let second = SocketAddr::new(listen.ip(), listen.port() + 1);
     let taken = UdpSocket::bind(second).unwrap();
-    let (code, stderr) = failing_dev(working_dir, &["--listen", &listen.to_string()]);
+    let (code, stderr) = run_failing_dev(working_dir, &["--listen", &listen.to_string()]);
     assert_eq!(code, 1, "{stderr}");
     assert!(
         stderr.contains(&format!("cannot listen on {second}")) && stderr.contains("--listen"),
         "{stderr}"
     );
-    assert_eq!(files(working_dir), 0, "a cluster keeps its addresses, so none may be created with these");
+    assert_eq!(
+        count_files(working_dir),
+        0,
+        "a cluster keeps its addresses, so none may be created with these"
+    );
     drop(taken);
 
     let first_run = Dev::start(working_dir, &["--brokers", "1", "--listen", &listen.to_string()]);
     assert_eq!(first_run.stop(Signal::TERM), Some(0));
     let _taken = UdpSocket::bind(listen).unwrap();
-    let (code, stderr) = failing_dev(working_dir, &[]);
+    let (code, stderr) = run_failing_dev(working_dir, &[]);
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains(&format!("cannot listen on {listen}")) && stderr.contains("--data"), "{stderr}");
 }
@@ -323,10 +328,10 @@ fn invalid_flags_exit_with_code_2_and_create_nothing() {
         &["--brokers", "3", "--listen", "127.0.0.1:65535"],
     ];
     for args in cases {
-        let (code, stderr) = failing_dev(temp_dir.path(), args);
+        let (code, stderr) = run_failing_dev(temp_dir.path(), args);
         assert_eq!(code, 2, "{args:?}: {stderr}");
     }
-    assert_eq!(files(temp_dir.path()), 0);
+    assert_eq!(count_files(temp_dir.path()), 0);
 }
 
 /// Runs `sequor dev` on a disk of 50 MiB, in a private mount namespace.
@@ -353,7 +358,7 @@ fn settings_apply_to_all_brokers() {
     let working_dir = tempfile::tempdir().unwrap();
     let listen = free_ports().to_string();
     let run_failing = |args: &[&str], variable: Option<&str>| {
-        let mut command = dev(working_dir.path(), args);
+        let mut command = dev_command(working_dir.path(), args);
         command.args(["--listen", &listen]);
         let output = command.envs(variable.map(|value| ("SEQUOR_ELECTION_MS", value))).output().unwrap();
         (output.status.code(), String::from_utf8(output.stderr).unwrap())

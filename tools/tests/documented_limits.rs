@@ -20,21 +20,21 @@ const UNITS: [(&str, u64); 8] = [
 /// A row of the table.
 struct Limit {
     value: u64,
-    constant: String,
+    constant_name: String,
     file: PathBuf,
 }
 
-fn docs() -> PathBuf {
+fn docs_path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")
 }
 
 fn protocol_limits() -> String {
-    fs::read_to_string(docs().join("../client/protocol/src/limits.rs")).unwrap()
+    fs::read_to_string(docs_path().join("../client/protocol/src/limits.rs")).unwrap()
 }
 
 /// Returns the rows of the table, without its headings.
-fn table() -> Vec<Limit> {
-    let page = fs::read_to_string(docs().join("limits.md")).unwrap();
+fn documented_limits() -> Vec<Limit> {
+    let page = fs::read_to_string(docs_path().join("limits.md")).unwrap();
     let rows = page.lines().skip_while(|line| !line.starts_with("|---")).skip(1);
     let rows = rows.take_while(|line| line.starts_with('|')).filter(|line| !line.starts_with("| **"));
     let limit = |row: &str| {
@@ -46,10 +46,10 @@ fn table() -> Vec<Limit> {
         let (constant, target) =
             link.trim_start_matches("[`").split_once("`]").unwrap_or_else(|| panic!("{row}"));
         let referenced = page.lines().find_map(|line| line.strip_prefix(&format!("{target}: ")));
-        let file = docs().join(referenced.unwrap_or(target.trim_matches(['(', ')'])));
+        let file = docs_path().join(referenced.unwrap_or(target.trim_matches(['(', ')'])));
         Limit {
             value: number.replace(',', "").parse::<u64>().unwrap() * factor,
-            constant: constant.into(),
+            constant_name: constant.into(),
             file,
         }
     };
@@ -58,7 +58,7 @@ fn table() -> Vec<Limit> {
 
 /// Returns the value of a constant in `source`, or else in the protocol's limits. Most constants are private, so the
 /// test parses the source text.
-fn constant(source: &str, name: &str) -> u64 {
+fn constant_value(source: &str, name: &str) -> u64 {
     let definition = |source: &str| {
         let (_, rest) = source.split_once(&format!("const {name}: "))?;
         Some(rest.split_once('=')?.1.split_once(';')?.0.to_owned())
@@ -92,24 +92,24 @@ fn evaluate(source: &str, expression: &str) -> u64 {
         Some(("" | "Duration::from_millis", inner)) => evaluate(source, inner),
         Some(("Duration::from_secs", inner)) => 1000 * evaluate(source, inner),
         Some(_) => panic!("cannot evaluate {expression}"),
-        None => expression.replace('_', "").parse().unwrap_or_else(|_| constant(source, expression)),
+        None => expression.replace('_', "").parse().unwrap_or_else(|_| constant_value(source, expression)),
     }
 }
 
 #[test]
 fn each_value_in_the_table_matches_its_constant() {
-    for Limit { value, constant: name, file } in table() {
+    for Limit { value, constant_name: name, file } in documented_limits() {
         let source = fs::read_to_string(&file).unwrap();
         assert!(source.contains(&format!("const {name}: ")), "{name} is not in {}", file.display());
-        assert_eq!(value, constant(&source, &name), "{name}");
+        assert_eq!(value, constant_value(&source, &name), "{name}");
     }
 }
 
 #[test]
 fn each_limit_of_the_protocol_is_in_the_table() {
-    let (table, source) = (table(), protocol_limits());
+    let (table, source) = (documented_limits(), protocol_limits());
     let names = source.lines().filter_map(|line| line.strip_prefix("pub const ")?.split(':').next());
     let (listed, missing): (Vec<_>, Vec<_>) =
-        names.partition(|name| table.iter().any(|row| row.constant == *name));
+        names.partition(|name| table.iter().any(|row| row.constant_name == *name));
     assert!(missing.is_empty() && !listed.is_empty(), "docs/limits.md lacks {missing:?}");
 }

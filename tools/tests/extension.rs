@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 
 use crate::{
     cluster::{Cluster, sequor, wait_for},
-    monitoring::{get, http, monitored_cluster},
+    monitoring::{get, monitored_cluster, monitoring_address},
 };
 
 const BILLING: Namespace = Namespace::new("example.billing");
@@ -36,7 +36,7 @@ fn connect(cluster: &Cluster, rules: &str) -> (Runtime, Client) {
     let created =
         sequor().args(["certs", "add-client"]).arg(cluster.path("made")).arg("billing").output().unwrap();
     assert!(created.status.success(), "{created:?}");
-    cluster.ok(&["access", "grant", "billing", rules]);
+    cluster.run_ok(&["access", "grant", "billing", rules]);
 
     let runtime = Runtime::new().unwrap();
     let config = Config::load(cluster.path("made/billing.toml")).unwrap();
@@ -93,7 +93,10 @@ fn extension_has_its_own_keys_acl_rule_and_health_report() {
 
     let gauge = r#"sequor_extension_value{extension="example.billing",name="eu",gauge="unpaid_cents"} 950"#;
     wait_for("the gauge in the leader's metrics", || {
-        get(http(&cluster, cluster.leader()), "/metrics").1.contains(gauge).then_some(())
+        get(monitoring_address(&cluster, cluster.wait_for_leader()), "/metrics")
+            .1
+            .contains(gauge)
+            .then_some(())
     });
 
     write(health.delete_all().into()).unwrap();
@@ -113,8 +116,8 @@ fn key_quota_counts_all_kinds_of_an_extension() {
     for (kind, name) in [(LEDGER, "eu"), (LEDGER, "asia"), (INVOICE, "us")] {
         put(kind, name).unwrap();
     }
-    cluster.ok(&["access", "grant", "billing", "example.billing eu, limit keys:1kB"]);
-    cluster.ok(&["access", "revoke", "billing", "example.billing *"]);
+    cluster.run_ok(&["access", "grant", "billing", "example.billing eu, limit keys:1kB"]);
+    cluster.run_ok(&["access", "revoke", "billing", "example.billing *"]);
     put(INVOICE, "eu").unwrap();
     assert!(put(BILLING.kind("refund"), "eu/7").is_err_and(exceeds_quota));
 

@@ -5,7 +5,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::cluster::{code, free_listen, stderr_of};
+use crate::cluster::{exit_code_of, free_listen_addresses, stderr_of};
 
 /// Shell functions for a cluster of one broker. Any failing command ends the script.
 const PRELUDE: &str = r#"
@@ -27,13 +27,13 @@ put_keys() { (echo then; head -c 75000 /dev/urandom | base64 -w 1000 | sed 's|.*
 fn run_script(mut shell: Command, script: &str) {
     let dir = tempfile::tempdir().unwrap();
     shell.args(["-c", &format!("{PRELUDE}{script}")]).current_dir(&dir);
-    shell.env("SEQUOR", env!("CARGO_BIN_EXE_sequor")).env("LISTEN", free_listen(1));
+    shell.env("SEQUOR", env!("CARGO_BIN_EXE_sequor")).env("LISTEN", free_listen_addresses(1));
     let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     // The broker runs for as long as this stdin stays open.
     let _stdin = shell.stdin.take();
     let output = shell.wait_with_output().unwrap();
     let log = fs::read_to_string(dir.path().join("log")).unwrap_or_default();
-    assert_eq!(code(&output), 0, "{}\n{log}", stderr_of(&output));
+    assert_eq!(exit_code_of(&output), 0, "{}\n{log}", stderr_of(&output));
 }
 
 fn in_mount_namespace(program: &str) -> Command {

@@ -15,7 +15,7 @@ use snapbox::{Assert, Data, assert::Action};
 use crate::cluster::{sequor, stderr_of};
 
 /// Runs the program without a terminal, so that lines have their default width. Returns its stdout.
-fn printed(args: &[&str]) -> String {
+fn run_for_output(args: &[&str]) -> String {
     let output =
         sequor().env_remove("COLUMNS").env_remove("LINES").stdin(Stdio::null()).args(args).output().unwrap();
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
@@ -24,7 +24,7 @@ fn printed(args: &[&str]) -> String {
 }
 
 /// Returns the subcommands that a help text lists.
-fn listed(help: &str) -> Vec<&str> {
+fn listed_subcommands(help: &str) -> Vec<&str> {
     // The top-level commands are listed in several groups.
     let has_groups = help.contains("\nLog:\n");
     let (start, end) = if has_groups { ("Log:", "Options:") } else { ("Commands:", "") };
@@ -36,19 +36,19 @@ fn listed(help: &str) -> Vec<&str> {
 }
 
 /// Returns every command with its help text, starting with the top level.
-fn all() -> Vec<(Vec<String>, String)> {
-    let mut all: Vec<(Vec<String>, String)> = vec![(Vec::new(), printed(&["--help"]))];
+fn all_help_texts() -> Vec<(Vec<String>, String)> {
+    let mut all: Vec<(Vec<String>, String)> = vec![(Vec::new(), run_for_output(&["--help"]))];
     let mut next = 0;
     while next < all.len() {
         let (command, help) = all[next].clone();
-        for name in listed(&help) {
+        for name in listed_subcommands(&help) {
             let command = [&command[..], &[name.to_owned()]].concat();
             // `migrate --help` is handled by an external subcommand, which may not be installed.
             let args: Vec<_> = match name {
                 "migrate" | "capture" | "gateway" => vec!["help", name],
                 _ => command.iter().map(String::as_str).chain(["--help"]).collect(),
             };
-            let help = printed(&args);
+            let help = run_for_output(&args);
             all.push((command, help));
         }
         next += 1;
@@ -61,7 +61,7 @@ fn help_of_every_command_matches_its_golden_file() {
     let out_dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let write = std::env::var("SEQUOR_GOLDEN").is_ok_and(|value| value == "write");
     let golden = Assert::new().action(if write { Action::Overwrite } else { Action::Verify });
-    let all = all();
+    let all = all_help_texts();
     for name in ["append", "tail", "completions", "man"] {
         assert!(all.iter().any(|(command, _)| *command == [name]), "{name} is not listed");
     }
@@ -69,7 +69,7 @@ fn help_of_every_command_matches_its_golden_file() {
         assert!(all.iter().any(|(command, _)| *command == ["wal", name]), "wal {name} is not listed");
     }
     // The options that all commands share are kept in one page.
-    let (status, last) = (printed(&["status", "--help"]), "[env: SEQUOR_LOG_FORMAT=]\n");
+    let (status, last) = (run_for_output(&["status", "--help"]), "[env: SEQUOR_LOG_FORMAT=]\n");
     let shared = &status[status.find("Global options:").unwrap()..status.find(last).unwrap() + last.len()];
     for (command, help) in &all {
         let name = if command.is_empty() { "sequor".to_owned() } else { command.join("-") };
@@ -87,8 +87,8 @@ fn help_of_every_command_matches_its_golden_file() {
 #[test]
 fn help_man_page_and_image_have_the_description_of_the_manifest() {
     let description = env!("CARGO_PKG_DESCRIPTION");
-    assert_eq!(printed(&["--help"]).lines().next(), Some(description));
-    assert!(printed(&["man"]).replace("\\-", "-").contains(&format!("sequor - {description}\n")));
+    assert_eq!(run_for_output(&["--help"]).lines().next(), Some(description));
+    assert!(run_for_output(&["man"]).replace("\\-", "-").contains(&format!("sequor - {description}\n")));
     assert!(include_str!("../package/image").contains(&format!("image.description\": \"{description}\"")));
 }
 
@@ -104,8 +104,8 @@ fn commands_of_other_systems_get_a_tip_instead_of_a_similar_spelling() {
 
 #[test]
 fn every_leaf_command_has_an_example() {
-    let all = all();
-    let leaves = all.iter().filter(|(_, help)| listed(help).is_empty());
+    let all = all_help_texts();
+    let leaves = all.iter().filter(|(_, help)| listed_subcommands(help).is_empty());
     for (command, help) in leaves {
         assert!(help.contains("Examples:\n  "), "{command:?} has no example");
         assert!(
@@ -120,7 +120,7 @@ fn completions_are_generated_for_every_shell() {
     for (shell, word) in
         [("bash", "complete -F _sequor"), ("zsh", "#compdef sequor"), ("fish", "complete -c sequor")]
     {
-        let script = printed(&["completions", shell]);
+        let script = run_for_output(&["completions", shell]);
         for word in [word, "quickstart", "verify", "key-separator"] {
             assert!(script.contains(word), "{word} is not in the {shell} completions");
         }
@@ -135,7 +135,7 @@ fn completions_are_generated_for_every_shell() {
 fn bash_completion_works() {
     let dir = tempfile::tempdir().unwrap();
     let script = dir.path().join("sequor.bash");
-    fs::write(&script, printed(&["completions", "bash"])).unwrap();
+    fs::write(&script, run_for_output(&["completions", "bash"])).unwrap();
     let completed = |words: &str| {
         let words = format!(
             "source '{}'; COMP_WORDS=({words} ''); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1)); _sequor sequor '' ''; \
@@ -154,17 +154,17 @@ fn bash_completion_works() {
 fn every_command_has_a_man_page() {
     let dir = tempfile::tempdir().unwrap();
     let out_dir = dir.path().join("share/man1");
-    let summary = printed(&["man", out_dir.to_str().unwrap()]);
+    let summary = run_for_output(&["man", out_dir.to_str().unwrap()]);
     let pages: Vec<_> = fs::read_dir(&out_dir).unwrap().map(|page| page.unwrap().path()).collect();
     assert!(summary.starts_with(&format!("{} pages; ", pages.len())), "{summary}");
-    for (command, _) in all() {
+    for (command, _) in all_help_texts() {
         let name = [&["sequor".to_owned()], &command[..]].concat().join("-");
         let page = fs::read_to_string(out_dir.join(format!("{name}.1"))).unwrap();
         assert!(page.contains(&format!(".TH {name} 1")), "{page}");
         assert!(page.contains(".SH SYNOPSIS") && page.contains(".SH OPTIONS"), "{page}");
     }
-    assert_eq!(pages.len(), all().len());
-    let main = printed(&["man"]);
+    assert_eq!(pages.len(), all_help_texts().len());
+    let main = run_for_output(&["man"]);
     assert_eq!(main, fs::read_to_string(out_dir.join("sequor.1")).unwrap());
 
     let file = dir.path().join("file");

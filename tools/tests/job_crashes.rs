@@ -11,13 +11,13 @@ use std::{
 
 use sequor_test_support::databases::Databases;
 
-use crate::cluster::{Cluster, env_or, wait_for};
+use crate::cluster::{Cluster, env_number_or, wait_for};
 
 /// A seeded pseudo-random number generator.
 struct Lcg(u64);
 
 impl Lcg {
-    fn below(&mut self, end: u64) -> u64 {
+    fn next_below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % end
     }
@@ -46,11 +46,11 @@ retry_on = "any"
 fn payment_is_made_once_whichever_process_is_killed() {
     let databases = Databases::start();
     let mut cluster = Cluster::start();
-    cluster.leader();
-    let (dir, rounds) = (cluster.path("job"), env_or("SEQUOR_TEST_ROUNDS", 3));
+    cluster.wait_for_leader();
+    let (dir, rounds) = (cluster.path("job"), env_number_or("SEQUOR_TEST_ROUNDS", 3));
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("job.toml"), JOB).unwrap();
-    let mut rng = Lcg(env_or("SEQUOR_TEST_SEED", 1));
+    let mut rng = Lcg(env_number_or("SEQUOR_TEST_SEED", 1));
     let (mut runners_killed, mut brokers_killed, mut interrupted) = (0, 0, 0);
     for name in databases.names() {
         databases.try_run(&name, "CREATE TABLE payments (round integer);").unwrap();
@@ -72,16 +72,16 @@ fn payment_is_made_once_whichever_process_is_killed() {
                 run.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
             };
             let mut runners = [start(&cluster), start(&cluster)];
-            for _ in 0..=rng.below(3) {
-                sleep(Duration::from_millis(rng.below(250)));
-                let at = usize::try_from(rng.below(2)).unwrap();
+            for _ in 0..=rng.next_below(3) {
+                sleep(Duration::from_millis(rng.next_below(250)));
+                let at = usize::try_from(rng.next_below(2)).unwrap();
                 runners[at].kill().unwrap();
                 runners[at].wait().unwrap();
                 runners[at] = start(&cluster);
                 runners_killed += 1;
             }
-            if rng.below(4) == 0 {
-                let leader = cluster.leader();
+            if rng.next_below(4) == 0 {
+                let leader = cluster.wait_for_leader();
                 cluster.kill(leader);
                 cluster.launch(leader);
                 brokers_killed += 1;
@@ -98,7 +98,8 @@ fn payment_is_made_once_whichever_process_is_killed() {
                 runners.iter_mut().all(done).then_some(())
             });
             let explanation =
-                String::from_utf8(cluster.ok(&["run", "why", "close", &format!("{name}-{round}")])).unwrap();
+                String::from_utf8(cluster.run_ok(&["run", "why", "close", &format!("{name}-{round}")]))
+                    .unwrap();
             interrupted += usize::from(
                 explanation.contains("was interrupted") || explanation.matches("started by").count() > 3,
             );

@@ -10,7 +10,7 @@ use std::{
 use rustix::process::{Pid, Signal, getpgrp, kill_process};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, send, sequor, wait_for};
+use crate::cluster::{Cluster, send_signal, sequor, wait_for};
 
 /// The program under test, for the commands that it starts.
 const SEQUOR: &str = env!("CARGO_BIN_EXE_sequor");
@@ -22,8 +22,8 @@ fn run(cluster: &Cluster, args: &[&str]) -> (i32, String, String) {
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
-fn ok(cluster: &Cluster, args: &[&str]) -> String {
-    String::from_utf8(cluster.ok(args)).unwrap().trim().to_owned()
+fn run_ok(cluster: &Cluster, args: &[&str]) -> String {
+    String::from_utf8(cluster.run_ok(args)).unwrap().trim().to_owned()
 }
 
 /// Starts a command with piped stdin and stdout.
@@ -33,7 +33,7 @@ fn start(command: &mut Command) -> (Child, BufReader<std::process::ChildStdout>)
     (child, stdout)
 }
 
-fn line(from: &mut impl std::io::BufRead) -> String {
+fn read_line(from: &mut impl std::io::BufRead) -> String {
     let mut line = String::new();
     from.read_line(&mut line).unwrap();
     line.trim().to_owned()
@@ -60,10 +60,10 @@ fn lock_runs_one_command_at_a_time_and_propagates_its_exit_code() {
 
     let (mut holder, mut child_output) =
         start(&mut cluster.command(&["lock", "l", "--", "sh", "-c", "echo ready; read line"]));
-    assert_eq!(line(&mut child_output), "ready");
+    assert_eq!(read_line(&mut child_output), "ready");
     let (code, _, stderr) = run(&cluster, &["lock", "l", "--no-wait", "--", "true"]);
     assert!(code == 3 && stderr.contains(&format!("process {} holds it", holder.id())), "{stderr}");
-    let json = ok(&cluster, &["lock", "l", "--show", "-o", "json"]);
+    let json = run_ok(&cluster, &["lock", "l", "--show", "-o", "json"]);
     let json: Value = serde_json::from_str(&json).unwrap();
     assert!(json["value"].as_str().unwrap().ends_with(&holder.id().to_string()));
     drop(holder.stdin.take());
@@ -100,24 +100,24 @@ fn frozen_holder_is_fenced() {
     let lock = ["lock", "l", "--ttl", "3s", "--fence", "g/", "--"];
     let (mut first, mut child_output) =
         start(&mut cluster.command(&[&lock[..], &["sh", "-c", &script]].concat()));
-    assert_eq!(line(&mut child_output), "ready");
+    assert_eq!(read_line(&mut child_output), "ready");
     // Freeze the lock holder. Its command keeps running, unaware that the lease is no longer renewed.
     freeze(&first);
     assert_eq!(run(&cluster, &[&lock[..], &["sh", "-c", &write("second")]].concat()).0, 0);
     drop(first.stdin.take());
-    assert_eq!(line(&mut child_output), "3", "the write is rejected");
-    assert_eq!(ok(&cluster, &["kv", "get", "g/a"]), "second");
+    assert_eq!(read_line(&mut child_output), "3", "the write is rejected");
+    assert_eq!(run_ok(&cluster, &["kv", "get", "g/a"]), "second");
     assert_eq!(run(&cluster, &["kv", "put", "g/a", "third"]).0, 3, "the lock has no holder");
-    wake(&first);
+    unfreeze(&first);
     assert_eq!(
         first.wait().unwrap().code(),
         Some(3),
         "the holder stops its command, and reports the lost lock"
     );
 
-    assert!(ok(&cluster, &["fence", "list"]).contains("not held: all writes are rejected"));
-    ok(&cluster, &["fence", "remove", "g/", "--yes"]);
-    ok(&cluster, &["kv", "put", "g/a", "third"]);
+    assert!(run_ok(&cluster, &["fence", "list"]).contains("not held: all writes are rejected"));
+    run_ok(&cluster, &["fence", "remove", "g/", "--yes"]);
+    run_ok(&cluster, &["kv", "put", "g/a", "third"]);
 }
 
 #[test]
@@ -128,43 +128,43 @@ fn command_is_killed_if_its_lock_holder_is_stopped_for_too_long() {
     let lock = ["lock", "l", "--ttl", "2s", "--", "sh", "-c"];
     let work = |script| [&lock[..], &[script]].concat();
     let (mut first, mut child_output) = start(&mut cluster.command(&work(&script)));
-    assert_eq!(line(&mut child_output), "ready");
-    send(&first, Signal::STOP);
+    assert_eq!(read_line(&mut child_output), "ready");
+    send_signal(&first, Signal::STOP);
     let count_twice = format!("wc -l < {file}; sleep 0.5; wc -l < {file}");
     let (_, seen, _) = run(&cluster, &work(&count_twice));
     let seen: Vec<_> = seen.lines().collect();
     assert_eq!(seen[0], seen[1], "two commands run at the same time");
-    send(&first, Signal::CONT);
+    send_signal(&first, Signal::CONT);
     assert_eq!(first.wait().unwrap().code(), Some(3), "the lock is lost");
 
     // A command that exited while the lock was held counts as a success, however late its holder notices.
     let (mut short, mut child_output) =
         start(&mut cluster.command(&["lock", "l", "--ttl", "5s", "--", "sh", "-c", "echo ready; cat"]));
-    assert_eq!(line(&mut child_output), "ready");
-    send(&short, Signal::STOP);
+    assert_eq!(read_line(&mut child_output), "ready");
+    send_signal(&short, Signal::STOP);
     drop(short.stdin.take());
     assert_eq!(run(&cluster, &work("true")).0, 0, "its lease has ended");
-    send(&short, Signal::CONT);
+    send_signal(&short, Signal::CONT);
     assert_eq!(short.wait().unwrap().code(), Some(0));
 }
 
 /// Stops a lock holder and its watchdog. The command keeps running.
 pub(crate) fn freeze(holder: &Child) {
     // Stop the lock holder first, because it wakes its watchdog with each renewal.
-    send(holder, Signal::STOP);
-    watchdog(holder).for_each(|watchdog| kill_process(watchdog, Signal::STOP).unwrap());
+    send_signal(holder, Signal::STOP);
+    watchdog_pids(holder).for_each(|watchdog| kill_process(watchdog, Signal::STOP).unwrap());
 }
 
-pub(crate) fn wake(holder: &Child) {
-    send(holder, Signal::CONT);
+pub(crate) fn unfreeze(holder: &Child) {
+    send_signal(holder, Signal::CONT);
 }
 
-pub(crate) fn watchdog(holder: &Child) -> impl Iterator<Item = Pid> {
-    processes(&["watchdog", &holder.id().to_string()]).into_iter()
+pub(crate) fn watchdog_pids(holder: &Child) -> impl Iterator<Item = Pid> {
+    find_processes(&["watchdog", &holder.id().to_string()]).into_iter()
 }
 
 /// Returns the processes whose arguments start with `words`.
-pub(crate) fn processes(words: &[&str]) -> Vec<Pid> {
+pub(crate) fn find_processes(words: &[&str]) -> Vec<Pid> {
     let found = fs::read_dir("/proc").unwrap().flatten().filter_map(|process| {
         let line = fs::read(process.path().join("cmdline")).ok()?;
         let is_match = line
@@ -185,14 +185,14 @@ fn command_that_exits_after_its_lock_was_lost_is_not_a_success() {
     for _ in 0..4 {
         let (mut holder, mut child_output) =
             start(&mut cluster.command(&["lock", "l", "--ttl", "3s", "--", "sh", "-c", COMMAND]));
-        assert_eq!(line(&mut child_output), "ready");
+        assert_eq!(read_line(&mut child_output), "ready");
         freeze(&holder);
         assert_eq!(run(&cluster, &["lock", "l", "--", "true"]).0, 0, "another process has held the lock");
         drop(holder.stdin.take());
-        wait_for("the command to exit", || processes(&["-c", COMMAND]).is_empty().then_some(()));
-        watchdog(&holder).for_each(|watchdog| kill_process(watchdog, Signal::CONT).unwrap());
-        wait_for("the watchdog to exit", || watchdog(&holder).next().is_none().then_some(()));
-        send(&holder, Signal::CONT);
+        wait_for("the command to exit", || find_processes(&["-c", COMMAND]).is_empty().then_some(()));
+        watchdog_pids(&holder).for_each(|watchdog| kill_process(watchdog, Signal::CONT).unwrap());
+        wait_for("the watchdog to exit", || watchdog_pids(&holder).next().is_none().then_some(()));
+        send_signal(&holder, Signal::CONT);
         assert_eq!(holder.wait().unwrap().code(), Some(3));
     }
 }
@@ -205,11 +205,11 @@ fn lock_is_released_when_the_last_process_of_its_command_has_exited() {
         let args: Vec<_> =
             ["lock", "l"].into_iter().chain(option).chain(["--", "sh", "-c", script]).collect();
         let (mut holder, mut child_output) = start(cluster.command(&args).stderr(Stdio::piped()));
-        assert_eq!(line(&mut child_output), "started");
+        assert_eq!(read_line(&mut child_output), "started");
         if is_free {
             assert_eq!(holder.wait().unwrap().code(), Some(7));
         } else {
-            let message = line(&mut BufReader::new(holder.stderr.take().unwrap()));
+            let message = read_line(&mut BufReader::new(holder.stderr.take().unwrap()));
             assert!(
                 message.starts_with("sequor: waiting for processes that the command started: sh, process "),
                 "{message}"
@@ -231,7 +231,7 @@ fn all_descendants_of_a_command_exit_before_the_next_holder_gets_the_lock() {
         let script = format!("setsid sh -c 'sleep {long} & sleep {long}' & sleep {long}");
         let mut holder =
             cluster.command(&["lock", "l", "--ttl", "5s", "--", "sh", "-c", &script]).spawn().unwrap();
-        wait_for("all to run", || (processes(&[&long]).len() == 3).then_some(()));
+        wait_for("all to run", || (find_processes(&[&long]).len() == 3).then_some(()));
         let own = holder.id().to_string();
         let code = match killed {
             "sequor lock" => {
@@ -239,28 +239,28 @@ fn all_descendants_of_a_command_exit_before_the_next_holder_gets_the_lock() {
                 None
             }
             "its watchdog" => {
-                processes(&["watchdog", &own])
+                find_processes(&["watchdog", &own])
                     .into_iter()
                     .for_each(|one| kill_process(one, Signal::KILL).unwrap());
                 Some(137)
             }
             "its lease" => {
                 let json: Value =
-                    serde_json::from_str(&ok(&cluster, &["lock", "l", "--show", "-o", "json"])).unwrap();
-                ok(&cluster, &["lease", "revoke", &json["lease"].to_string()]);
+                    serde_json::from_str(&run_ok(&cluster, &["lock", "l", "--show", "-o", "json"])).unwrap();
+                run_ok(&cluster, &["lease", "revoke", &json["lease"].to_string()]);
                 Some(3)
             }
             _ => {
-                send(&holder, Signal::TERM);
+                send_signal(&holder, Signal::TERM);
                 Some(143)
             }
         };
         assert_eq!(run(&cluster, &["lock", "l", "--", "true"]).0, 0);
         if killed != "its lease" {
-            assert_eq!(processes(&[&long]), [], "{killed}");
+            assert_eq!(find_processes(&[&long]), [], "{killed}");
         }
         assert_eq!(holder.wait().unwrap().code(), code, "{killed}");
-        assert_eq!(processes(&[&long]), [], "{killed}");
+        assert_eq!(find_processes(&[&long]), [], "{killed}");
     }
 }
 
@@ -268,14 +268,14 @@ fn all_descendants_of_a_command_exit_before_the_next_holder_gets_the_lock() {
 fn waiter_keeps_waiting_through_an_outage() {
     let mut cluster = Cluster::start();
     let (mut holder, mut child_output) = start(&mut cluster.command(&["lock", "l"]));
-    assert!(line(&mut child_output).starts_with("acquired with fencing token "));
+    assert!(read_line(&mut child_output).starts_with("acquired with fencing token "));
     let mut waiting = cluster.command(&["--request-timeout", "1s", "lock", "l", "--ttl", "3s", "--", "true"]);
     let mut waiting = waiting.stderr(Stdio::piped()).spawn().unwrap();
     let mut message = BufReader::new(waiting.stderr.take().unwrap());
-    assert!(line(&mut message).starts_with("waiting for l: "));
+    assert!(read_line(&mut message).starts_with("waiting for l: "));
     cluster.kill_all();
     // The message is printed after ten seconds, which exceeds both the waiter's TTL and its request timeout.
-    assert!(line(&mut message).starts_with("lost the cluster"));
+    assert!(read_line(&mut message).starts_with("lost the cluster"));
     (0..3).for_each(|broker| cluster.launch(broker));
     holder.kill().unwrap();
     holder.wait().unwrap();
@@ -286,9 +286,9 @@ fn waiter_keeps_waiting_through_an_outage() {
 fn waiter_names_the_holder_and_self_deadlock_is_detected() {
     let cluster = Cluster::start();
     let (mut holder, mut child_output) = start(&mut cluster.command(&["lock", "l"]));
-    assert!(line(&mut child_output).starts_with("acquired with fencing token "));
+    assert!(read_line(&mut child_output).starts_with("acquired with fencing token "));
     let (mut waiting, _) = start(cluster.command(&["lock", "l", "--", "true"]).stderr(Stdio::piped()));
-    let message = line(&mut BufReader::new(waiting.stderr.take().unwrap()));
+    let message = read_line(&mut BufReader::new(waiting.stderr.take().unwrap()));
     assert!(
         message.starts_with("waiting for l: ")
             && message.ends_with(&format!("process {} holds it", holder.id())),
@@ -298,7 +298,7 @@ fn waiter_names_the_holder_and_self_deadlock_is_detected() {
     assert!(code == 75 && stderr.contains("holds it"), "{stderr}");
     let (code, _, stderr) = run(&cluster, &["lock", "l", "--slots", "2", "--", "true"]);
     assert!(code == 2 && stderr.contains("the lock is in use with 1 slot"), "{stderr}");
-    send(&holder, Signal::TERM);
+    send_signal(&holder, Signal::TERM);
     holder.wait().unwrap();
     assert!(waiting.wait().unwrap().success());
 
@@ -313,13 +313,13 @@ fn waiter_names_the_holder_and_self_deadlock_is_detected() {
 fn observer_sees_the_elected_leader() {
     let cluster = Cluster::start();
     let (mut observer, mut seen) = start(&mut cluster.command(&["elect", "e", "--observe"]));
-    assert_eq!(line(&mut seen), "no leader");
+    assert_eq!(read_line(&mut seen), "no leader");
     let (mut leader, mut child_output) = start(&mut cluster.command(&["elect", "e", "me"]));
-    assert!(line(&mut child_output).starts_with("acquired with fencing token "));
-    assert_eq!(line(&mut seen), "me");
-    send(&leader, Signal::TERM);
+    assert!(read_line(&mut child_output).starts_with("acquired with fencing token "));
+    assert_eq!(read_line(&mut seen), "me");
+    send_signal(&leader, Signal::TERM);
     assert_eq!(leader.wait().unwrap().code(), Some(143));
-    assert_eq!(line(&mut seen), "no leader");
+    assert_eq!(read_line(&mut seen), "no leader");
     observer.kill().unwrap();
     observer.wait().unwrap();
 }
@@ -327,14 +327,15 @@ fn observer_sees_the_elected_leader() {
 #[test]
 fn keys_are_deleted_with_their_lease() {
     let cluster = Cluster::start();
-    let lease = ok(&cluster, &["lease", "grant", "1min"]);
-    ok(&cluster, &["kv", "put", "a", "1", "--lease", &lease]);
-    ok(&cluster, &["kv", "put", "b", "2", "--ttl", "600ms"]);
-    let json: Value = serde_json::from_str(&ok(&cluster, &["lease", "ttl", &lease, "-o", "json"])).unwrap();
+    let lease = run_ok(&cluster, &["lease", "grant", "1min"]);
+    run_ok(&cluster, &["kv", "put", "a", "1", "--lease", &lease]);
+    run_ok(&cluster, &["kv", "put", "b", "2", "--ttl", "600ms"]);
+    let json: Value =
+        serde_json::from_str(&run_ok(&cluster, &["lease", "ttl", &lease, "-o", "json"])).unwrap();
     assert_eq!((&json["ttl_ms"], &json["keys"][0]), (&60_000.into(), &"a".into()));
-    assert!(ok(&cluster, &["lease", "list"]).contains(&lease));
-    ok(&cluster, &["lease", "keepalive", &lease, "--once"]);
-    ok(&cluster, &["lease", "revoke", &lease]);
+    assert!(run_ok(&cluster, &["lease", "list"]).contains(&lease));
+    run_ok(&cluster, &["lease", "keepalive", &lease, "--once"]);
+    run_ok(&cluster, &["lease", "revoke", &lease]);
     assert_eq!(run(&cluster, &["kv", "get", "a"]).0, 3);
     wait_for("the other key to expire", || (run(&cluster, &["kv", "get", "b"]).0 == 3).then_some(()));
     for unknown in [
@@ -351,21 +352,21 @@ fn keys_are_deleted_with_their_lease() {
     assert_ne!(run(&cluster, &["lease", "grant", "0s"]).0, 0);
     assert_ne!(run(&cluster, &["lease", "grant", "11years"]).0, 0);
     for value in ["1", "2", "3"] {
-        ok(&cluster, &["kv", "put", "link", value, "--ttl", "30days"]);
+        run_ok(&cluster, &["kv", "put", "link", value, "--ttl", "30days"]);
     }
-    let leases = ok(&cluster, &["lease", "list", "-o", "json"]);
+    let leases = run_ok(&cluster, &["lease", "list", "-o", "json"]);
     let long = format!("\"ttl_ms\":{}", 30 * 86_400_000_u64);
     assert_eq!(leases.matches(&long).count(), 1, "rewriting a key uses no additional lease: {leases}");
-    assert_eq!(ok(&cluster, &["kv", "get", "link"]), "3");
+    assert_eq!(run_ok(&cluster, &["kv", "get", "link"]), "3");
 }
 
 #[test]
 fn keepalive_renews_through_an_outage_until_the_lease_is_revoked() {
     let mut cluster = Cluster::start();
-    let lease = ok(&cluster, &["lease", "grant", "20s"]);
+    let lease = run_ok(&cluster, &["lease", "grant", "20s"]);
     let left = |cluster: &Cluster| {
         let json: Value =
-            serde_json::from_str(&ok(cluster, &["lease", "ttl", &lease, "-o", "json"])).unwrap();
+            serde_json::from_str(&run_ok(cluster, &["lease", "ttl", &lease, "-o", "json"])).unwrap();
         json["remaining_ms"].as_u64().unwrap()
     };
     let before = left(&cluster);
@@ -383,7 +384,7 @@ fn keepalive_renews_through_an_outage_until_the_lease_is_revoked() {
     while !child_output.contains("the cluster is reachable again") {
         assert!(message.read_line(&mut child_output).unwrap() > 0, "keepalive has exited: {child_output}");
     }
-    ok(&cluster, &["lease", "revoke", &lease]);
+    run_ok(&cluster, &["lease", "revoke", &lease]);
     assert_eq!(keepalive.wait().unwrap().code(), Some(3), "{child_output}");
 }
 
@@ -416,35 +417,35 @@ fn invalid_lock_options_and_reserved_names_are_usage_errors() {
 #[test]
 fn ids_are_allocated_reserved_and_confirmed() {
     let cluster = Cluster::start();
-    assert_eq!(ok(&cluster, &["ids", "n"]), "0");
-    assert_eq!(ok(&cluster, &["ids", "n", "--range", "10"]), "1 10");
-    assert_eq!(ok(&cluster, &["ids", "n", "--range", "1"]), "11 11", "`seq 11` would print eleven IDs");
+    assert_eq!(run_ok(&cluster, &["ids", "n"]), "0");
+    assert_eq!(run_ok(&cluster, &["ids", "n", "--range", "10"]), "1 10");
+    assert_eq!(run_ok(&cluster, &["ids", "n", "--range", "1"]), "11 11", "`seq 11` would print eleven IDs");
     let from_5000 = ["ids", "n", "--start", "5000", "--range", "1000"];
-    assert_eq!(ok(&cluster, &from_5000), "5000 5999");
+    assert_eq!(run_ok(&cluster, &from_5000), "5000 5999");
     assert_eq!(
-        ok(&cluster, &[&from_5000[..], &["-o", "json"]].concat()),
+        run_ok(&cluster, &[&from_5000[..], &["-o", "json"]].concat()),
         r#"{"first":6000,"last":6999,"count":1000,"reservation":null}"#
     );
     assert_eq!(
-        ok(&cluster, &["ids", "n", "--audit"]),
+        run_ok(&cluster, &["ids", "n", "--audit"]),
         "start     5000\nnext      7000\nverified  5 ranges from ID 0 on: no overlaps"
     );
 
     let reserve = || {
-        let printed = ok(&cluster, &["ids", "d", "--gapless", "--start", "42"]);
+        let printed = run_ok(&cluster, &["ids", "d", "--gapless", "--start", "42"]);
         printed.strip_prefix("42 ").unwrap_or_else(|| panic!("{printed}")).to_owned()
     };
     let returned = reserve();
-    ok(&cluster, &["ids", "d", "--return", &returned]);
+    run_ok(&cluster, &["ids", "d", "--return", &returned]);
     assert_eq!(run(&cluster, &["ids", "d", "--confirm", &returned]).0, 3);
     assert_eq!(
-        ok(&cluster, &["ids", "d", "--audit", "-o", "json"]),
+        run_ok(&cluster, &["ids", "d", "--audit", "-o", "json"]),
         concat!(
             r#"{"start":42,"next":43,"reserved":[],"free":[{"first":42,"last":42,"count":1}],"#,
             r#""verified":1,"verified_from":42}"#
         )
     );
-    ok(&cluster, &["ids", "d", "--confirm", &reserve()]);
+    run_ok(&cluster, &["ids", "d", "--confirm", &reserve()]);
     for invalid in
         [&["--confirm", "42"][..], &["--range", "0"], &["--gapless", "--ttl", "2h"], &["--ttl", "1s"]]
     {
@@ -455,19 +456,19 @@ fn ids_are_allocated_reserved_and_confirmed() {
 #[test]
 fn unused_leases_are_identified_and_revoked_in_bulk() {
     let cluster = Cluster::start();
-    let lease = || ok(&cluster, &["lease", "grant", "1h"]);
+    let lease = || run_ok(&cluster, &["lease", "grant", "1h"]);
     let (used, unused) = (lease(), [lease(), lease()]);
-    ok(&cluster, &["kv", "put", "alive", "yes", "--lease", &used]);
+    run_ok(&cluster, &["kv", "put", "alive", "yes", "--lease", &used]);
     let listed = || -> Vec<String> {
-        let text = ok(&cluster, &["lease", "list", "-o", "json"]);
+        let text = run_ok(&cluster, &["lease", "list", "-o", "json"]);
         text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["lease"].to_string()).collect()
     };
     assert_eq!(listed(), [&[used.clone()][..], &unused[..]].concat());
-    let all = ok(&cluster, &["lock", "l", "--", SEQUOR, "lease", "list", "--all", "-o", "json"]);
+    let all = run_ok(&cluster, &["lock", "l", "--", SEQUOR, "lease", "list", "--all", "-o", "json"]);
     assert!(all.lines().count() > 3, "a lock has a lease, too");
     let (code, _, stderr) = run(&cluster, &["lease", "revoke", "--unused"]);
     assert!(code == 2 && stderr.contains("--yes"), "{stderr}");
-    assert_eq!(ok(&cluster, &["lease", "revoke", "--unused", "--yes"]), "2 leases revoked");
+    assert_eq!(run_ok(&cluster, &["lease", "revoke", "--unused", "--yes"]), "2 leases revoked");
     assert_eq!(listed(), [used]);
-    assert_eq!(ok(&cluster, &["kv", "get", "alive"]), "yes");
+    assert_eq!(run_ok(&cluster, &["kv", "get", "alive"]), "yes");
 }

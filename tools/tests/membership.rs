@@ -7,19 +7,19 @@ use serde_json::Value;
 use crate::cluster::{
     Cluster,
     append_process::{AppendProcess, Input, assert_log_is},
-    free_listen, sequor, stderr_of, wait_for,
+    free_listen_addresses, sequor, stderr_of, wait_for,
 };
 
 /// Runs a `member` command that has the cluster's directory as its first argument.
 fn member_command(cluster: &Cluster, command: &str, rest: &[&str]) -> String {
     let output = sequor().args(["member", command]).arg(cluster.path("made")).args(rest).output().unwrap();
-    assert!(output.status.success(), "{command} {rest:?}: {output:?}\n{}", cluster.logs());
+    assert!(output.status.success(), "{command} {rest:?}: {output:?}\n{}", cluster.broker_log_tails());
     String::from_utf8(output.stdout).unwrap()
 }
 
 /// Returns the id and the role of each member.
 fn member_roles(cluster: &Cluster) -> Vec<(u64, String)> {
-    let listed = String::from_utf8(cluster.ok(&["member", "list", "-o", "json"])).unwrap();
+    let listed = String::from_utf8(cluster.run_ok(&["member", "list", "-o", "json"])).unwrap();
     let members = listed.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     members
         .map(|member| (member["id"].as_u64().unwrap(), member["role"].as_str().unwrap().to_owned()))
@@ -32,7 +32,7 @@ fn voters(ids: &[u64]) -> Vec<(u64, String)> {
 
 /// Waits until the process of a broker has exited by itself.
 fn wait_for_exit(cluster: &mut Cluster, id: usize) {
-    let mut child = cluster.take(id - 1);
+    let mut child = cluster.take_process(id - 1);
     wait_for("a removed broker to exit", || child.try_wait().unwrap());
 }
 
@@ -41,7 +41,7 @@ fn broker_with_a_lost_disk_is_replaced_by_a_new_one() {
     let mut cluster = Cluster::start();
     let input = Input::new((0..2_000).flat_map(|n| format!("line {n}\n").into_bytes()).collect());
     assert_eq!(AppendProcess::start(&cluster, "p", 100, &input).finish(), 2_000);
-    let lost = (cluster.leader() + 1) % 3;
+    let lost = (cluster.wait_for_leader() + 1) % 3;
     let old = lost as u64 + 1;
     cluster.kill(lost);
     fs::remove_dir_all(cluster.path(&format!("made/broker-{old}"))).unwrap();
@@ -49,8 +49,8 @@ fn broker_with_a_lost_disk_is_replaced_by_a_new_one() {
     let printed = member_command(&cluster, "replace", &[&old.to_string()]);
     assert!(printed.contains("member promote 4"), "{printed}");
     cluster.launch_new_member();
-    cluster.ok(&["member", "promote", "4"]);
-    cluster.ok(&["member", "promote", "4"]);
+    cluster.run_ok(&["member", "promote", "4"]);
+    cluster.run_ok(&["member", "promote", "4"]);
     let left: Vec<u64> = (1..=4).filter(|id| *id != old).collect();
     assert_eq!(member_roles(&cluster), voters(&left));
     cluster.wait_until_converged();
@@ -75,19 +75,19 @@ fn cluster_grows_to_five_and_shrinks_to_three_despite_leader_kills() {
     };
     append_more(&mut appending);
     for id in ["4", "5"] {
-        member_command(&cluster, "add", &[&free_listen(1)]);
+        member_command(&cluster, "add", &[&free_listen_addresses(1)]);
         cluster.launch_new_member();
-        let leader = cluster.leader();
+        let leader = cluster.wait_for_leader();
         cluster.kill(leader);
-        cluster.ok(&["member", "promote", id]);
+        cluster.run_ok(&["member", "promote", id]);
         cluster.launch(leader);
         append_more(&mut appending);
     }
     assert_eq!(member_roles(&cluster), voters(&[1, 2, 3, 4, 5]));
     for id in [1, 2] {
         // Remove the current leader, which transfers leadership first.
-        cluster.ok(&["member", "transfer", &id.to_string()]);
-        cluster.ok(&["member", "remove", &id.to_string()]);
+        cluster.run_ok(&["member", "transfer", &id.to_string()]);
+        cluster.run_ok(&["member", "remove", &id.to_string()]);
         wait_for_exit(&mut cluster, id);
         append_more(&mut appending);
     }
@@ -105,7 +105,7 @@ fn cluster_grows_to_five_and_shrinks_to_three_despite_leader_kills() {
 #[test]
 fn invalid_membership_change_is_rejected_with_the_reason() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     for (args, code, reason) in [
         (&["member", "promote", "9"][..], 3, "broker 9 is not a member of this cluster"),
         (&["member", "transfer", "9"], 3, "broker 9 is not a member of this cluster"),

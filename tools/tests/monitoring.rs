@@ -16,7 +16,7 @@ use sequor_client::{Client, Config, Transaction, protocol::Revision};
 use serde_json::Value;
 
 use crate::{
-    cluster::{Cluster, WAIT_TIMEOUT, code, sequor, wait_for},
+    cluster::{Cluster, WAIT_TIMEOUT, exit_code_of, sequor, wait_for},
     cron::{self, add_due_schedule, default_schedule},
 };
 
@@ -38,7 +38,7 @@ fn launch_monitored(mut cluster: Cluster) -> Cluster {
 }
 
 /// Returns the monitoring address of a broker, from its log.
-pub(crate) fn http(cluster: &Cluster, broker: usize) -> SocketAddr {
+pub(crate) fn monitoring_address(cluster: &Cluster, broker: usize) -> SocketAddr {
     let log = cluster.path(&format!("made/broker-{}.log", broker + 1));
     wait_for("the address for monitors", || {
         let log = fs::read_to_string(&log).ok()?;
@@ -64,22 +64,22 @@ pub(crate) fn get(address: SocketAddr, path: &str) -> (String, String) {
 }
 
 /// Returns the value of a metric without labels.
-fn value(metrics: &str, name: &str) -> f64 {
+fn metric_value(metrics: &str, name: &str) -> f64 {
     let line = metrics.lines().find_map(|line| line.strip_prefix(&format!("{name} ")));
     line.unwrap_or_else(|| panic!("no {name} in {metrics}")).parse().unwrap()
 }
 
 /// Returns the metric names in a text.
-fn names(text: &str) -> BTreeSet<&str> {
+fn metric_names(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("sequor_") || word.starts_with("process_")).collect()
 }
 
-fn docs() -> PathBuf {
+fn docs_path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")
 }
 
-fn printed(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -102,47 +102,48 @@ fn promtool(args: &[&str], input: &str) {
 /// Writes the state of a capture that stopped long ago.
 fn write_stale_capture(cluster: &Cluster) {
     let capture = CdcState { name: "orders".to_owned(), ..CdcState::default() };
-    let progress = CdcProgress { at_ms: 60_000, retained_bytes: 2048, ..CdcProgress::default() };
+    let progress =
+        CdcProgress { last_read_at_ms: 60_000, retained_wal_bytes: 2048, ..CdcProgress::default() };
     let keys = capture.health_keys();
-    let report = Transaction::new().then(keys.put_report(&progress.report(&capture)));
+    let report = Transaction::new().then(keys.put_report(&progress.health_report(&capture)));
     let health = progress.put_ops(&keys).fold(report, Transaction::then);
 
     let config = Config::load(cluster.path("made/context.toml")).unwrap();
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let kv = Client::connect(&config).await.unwrap().kv();
-        kv.transact(capture.write(Revision(0), health)).await.unwrap();
+        kv.transact(capture.add_conditional_put(Revision(0), health)).await.unwrap();
     });
 }
 
 #[test]
 fn dashboard_alerts_and_docs_match_the_exported_metrics() {
     let cluster = monitored_cluster();
-    cluster.leader();
+    cluster.wait_for_leader();
     cluster.wait_until_converged();
-    let addresses = [0, 1, 2].map(|broker| http(&cluster, broker));
+    let addresses = [0, 1, 2].map(|broker| monitoring_address(&cluster, broker));
     let pages = || addresses.map(|address| get(address, "/metrics").1);
     let appended = |pages: &[String; 3]| -> f64 {
-        pages.iter().map(|page| value(page, "sequor_records_appended_total")).sum()
+        pages.iter().map(|page| metric_value(page, "sequor_records_appended_total")).sum()
     };
     let before = appended(&pages());
     let input = cluster.path("lines");
     fs::write(&input, "a\nb\nc\n").unwrap();
-    cluster.ok(&["consumer", "run", "g", "--producer", "p", "--until-end", "--", "cat"]);
+    cluster.run_ok(&["consumer", "run", "g", "--producer", "p", "--until-end", "--", "cat"]);
     write_stale_capture(&cluster);
-    let reported = printed(&cluster.run(&["check"]));
+    let reported = output_text(&cluster.run(&["check"]));
     assert!(
         reported.contains("the capture orders has not been running since 1970-01-01T00:01:00Z"),
         "{reported}"
     );
     // The leader may change meanwhile. Repeating the append gives the new leader request metrics too.
     let metrics = wait_for("a ready leader whose metrics include the requests and the records", || {
-        cluster.ok(&["append", "--producer", "p", "--topic", "t", input.to_str().unwrap()]);
+        cluster.run_ok(&["append", "--producer", "p", "--topic", "t", input.to_str().unwrap()]);
         let pages = pages();
         let added = appended(&pages) - before;
         assert!(added <= 3.0, "{added} records");
         let is_leader_page = |page: &String| {
-            value(page, "sequor_is_leader") == 1.0
-                && value(page, "sequor_ready") == 1.0
+            metric_value(page, "sequor_is_leader") == 1.0
+                && metric_value(page, "sequor_ready") == 1.0
                 && page.contains("sequor_group_lag_records{group=\"g\",partition=\"\"} 3\n")
                 && page
                     .contains("{extension=\"capture\",name=\"orders\",gauge=\"retained_wal_bytes\"} 2048\n")
@@ -152,8 +153,8 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
         };
         pages.into_iter().find(is_leader_page).filter(|_| added == 3.0)
     });
-    assert!(value(&metrics, "sequor_disk_free_bytes") > 0.0);
-    assert!(value(&metrics, "sequor_disk_sync_duration_seconds_count") > 0.0, "{metrics}");
+    assert!(metric_value(&metrics, "sequor_disk_free_bytes") > 0.0);
+    assert!(metric_value(&metrics, "sequor_disk_sync_duration_seconds_count") > 0.0, "{metrics}");
     assert!(
         metrics.contains("sequor_certificate_expiry_timestamp_seconds{certificate=\"broker\"}"),
         "{metrics}"
@@ -165,7 +166,7 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
     let run = ["cron", "run", "--allow-any", "--http", "127.0.0.1:0"];
     let mut worker = cluster.command(&run).stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
     wait_for("a success", || {
-        printed(&cluster.run(&["cron", "history", "well"])).contains("  ran ").then_some(())
+        output_text(&cluster.run(&["cron", "history", "well"])).contains("  ran ").then_some(())
     });
     let of_client = "sequor_certificate_expiry_timestamp_seconds{certificate=\"client admin\"}";
     wait_for("the certificate of a connected client", || {
@@ -178,21 +179,21 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
 
     promtool(&["check", "metrics"], &metrics);
     let metrics = metrics + &of_worker;
-    let reported = names(&metrics);
+    let reported = metric_names(&metrics);
     for file in ["monitoring/alerts.yml", "monitoring/dashboard.json", "monitoring.md"] {
-        let text = fs::read_to_string(docs().join(file)).unwrap();
-        let wanted = names(&text);
+        let text = fs::read_to_string(docs_path().join(file)).unwrap();
+        let wanted = metric_names(&text);
         assert!(!wanted.is_empty(), "{file} names no metric");
         let missing: Vec<_> = wanted.difference(&reported).collect();
         assert!(missing.is_empty(), "{file} names metrics that are not exported: {missing:?}");
     }
-    let page = fs::read_to_string(docs().join("monitoring.md")).unwrap();
+    let page = fs::read_to_string(docs_path().join("monitoring.md")).unwrap();
     let families = metrics.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split(' ').next());
-    let unexplained: Vec<_> = families.filter(|name| !names(&page).contains(name)).collect();
+    let unexplained: Vec<_> = families.filter(|name| !metric_names(&page).contains(name)).collect();
     assert!(unexplained.is_empty(), "docs/monitoring.md does not explain {unexplained:?}");
 
-    promtool(&["check", "rules", docs().join("monitoring/alerts.yml").to_str().unwrap()], "");
-    promtool(&["test", "rules", docs().join("monitoring/alerts_test.yml").to_str().unwrap()], "");
+    promtool(&["check", "rules", docs_path().join("monitoring/alerts.yml").to_str().unwrap()], "");
+    promtool(&["test", "rules", docs_path().join("monitoring/alerts_test.yml").to_str().unwrap()], "");
 }
 
 #[test]
@@ -201,28 +202,29 @@ fn check_names_the_missing_brokers_and_gives_advice() {
     // The log may still be creating its first files, and the leader may change meanwhile.
     let leader = wait_for("a cluster without a finding, and a leader that is ready", || {
         let healthy = cluster.run(&["check"]);
-        let leader = cluster.leader();
-        let (status, text) = get(http(&cluster, leader), "/readyz");
-        let is_healthy = code(&healthy) == 0
-            && printed(&healthy) == format!("OK: broker {} is the leader, 3 brokers in total\n", leader + 1)
+        let leader = cluster.wait_for_leader();
+        let (status, text) = get(monitoring_address(&cluster, leader), "/readyz");
+        let is_healthy = exit_code_of(&healthy) == 0
+            && output_text(&healthy)
+                == format!("OK: broker {} is the leader, 3 brokers in total\n", leader + 1)
             && (&*status, &*text) == ("200 OK", "leader, accepting writes\n");
         is_healthy.then_some(leader)
     });
-    let address = http(&cluster, leader);
+    let address = monitoring_address(&cluster, leader);
     let (one, two) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.kill(one);
     let warned = cluster.run(&["check"]);
-    assert_eq!(code(&warned), 1, "{warned:?}");
+    assert_eq!(exit_code_of(&warned), 1, "{warned:?}");
     let first = format!("WARNING: broker {} is unreachable at 127.0.0.1:", one + 1);
     assert!(
-        printed(&warned).starts_with(&first) && printed(&warned).contains("`sequor serve`"),
+        output_text(&warned).starts_with(&first) && output_text(&warned).contains("`sequor serve`"),
         "{warned:?}"
     );
 
     cluster.kill(two);
     let lost = wait_for("the cluster to lose its leader", || {
         let lost = cluster.run(&["check", "-o", "json"]);
-        (code(&lost) == 2).then_some(lost)
+        (exit_code_of(&lost) == 2).then_some(lost)
     });
     let report: Value = serde_json::from_slice(&lost.stdout).unwrap();
     assert_eq!(report["level"], "critical", "{report}");
@@ -235,8 +237,8 @@ fn check_names_the_missing_brokers_and_gives_advice() {
 
     cluster.kill(leader);
     let silent = cluster.run(&["check"]);
-    assert_eq!(code(&silent), 2, "{silent:?}");
-    assert!(printed(&silent).starts_with("CRITICAL: none of 3 brokers responds"), "{silent:?}");
+    assert_eq!(exit_code_of(&silent), 2, "{silent:?}");
+    assert!(output_text(&silent).starts_with("CRITICAL: none of 3 brokers responds"), "{silent:?}");
 }
 
 #[test]
@@ -244,27 +246,27 @@ fn check_that_cannot_run_reports_unknown() {
     let dir = tempfile::tempdir().unwrap();
     let check = |args: &[&str]| sequor().current_dir(dir.path()).args(args).output().unwrap();
     let nowhere = check(&["--context", "nowhere.toml", "check"]);
-    assert_eq!(code(&nowhere), 3, "{nowhere:?}");
+    assert_eq!(exit_code_of(&nowhere), 3, "{nowhere:?}");
     assert!(
-        printed(&nowhere).starts_with(
+        output_text(&nowhere).starts_with(
             "UNKNOWN: the context file nowhere.toml from \
         `--context` or SEQUOR_CONTEXT does not exist"
         ),
         "{nowhere:?}"
     );
     assert_eq!(
-        code(&check(&["check", "--expiry-days", "soon"])),
+        exit_code_of(&check(&["check", "--expiry-days", "soon"])),
         3,
         "a usage error must not look like a cluster that is down"
     );
-    assert_eq!(code(&check(&["status", "--expiry-days", "soon"])), 2);
-    assert_eq!(code(&check(&["check", "--help"])), 0);
+    assert_eq!(exit_code_of(&check(&["status", "--expiry-days", "soon"])), 2);
+    assert_eq!(exit_code_of(&check(&["check", "--help"])), 0);
 }
 
 #[test]
 fn malformed_and_idle_http_clients_do_not_block_the_broker() {
     let mut cluster = monitored_cluster();
-    let address = http(&cluster, cluster.leader());
+    let address = monitoring_address(&cluster, cluster.wait_for_leader());
     assert_eq!(get(address, "/").0, "404 Not Found");
     assert_eq!(send(address, "POST /metrics HTTP/1.1\r\n\r\n").0, "405 Method Not Allowed");
     assert_eq!(send(address, "HEAD /livez HTTP/1.0\r\n\r\n"), ("200 OK".to_owned(), String::new()));
@@ -277,7 +279,7 @@ fn malformed_and_idle_http_clients_do_not_block_the_broker() {
     let start = Instant::now();
     let input = cluster.path("lines");
     fs::write(&input, "a\n").unwrap();
-    cluster.ok(&["append", "--producer", "p", input.to_str().unwrap()]);
+    cluster.run_ok(&["append", "--producer", "p", input.to_str().unwrap()]);
     drop(silent);
     assert_eq!(get(address, "/livez").0, "200 OK", "after {:?}", start.elapsed());
     cluster.kill_all();
@@ -293,7 +295,7 @@ fn broker_in_vote_recovery_reports_which_peer_it_waits_for() {
     // Delete the broker's log output, so that only the new address is found in it.
     fs::remove_file(cluster.path("made/broker-1.log")).unwrap();
     cluster.launch(0);
-    let address = http(&cluster, 0);
+    let address = monitoring_address(&cluster, 0);
     let waits = "recovering its lost vote from the other brokers, and waiting for broker 2\n";
     wait_for("the broker to wait for broker 2", || {
         (get(address, "/readyz") == ("503 Service Unavailable".to_owned(), waits.to_owned())).then_some(())
@@ -313,10 +315,10 @@ fn rejected_clients_show_in_check_metrics_and_the_log() {
         fs::write(&path, format!("connections_max = 1\nhttp = '127.0.0.1:0'\n{generated}")).unwrap();
         cluster.launch(broker);
     }
-    cluster.leader();
-    cluster.ok(&["certs", "add-client", cluster.path("made").to_str().unwrap(), "shop"]);
+    cluster.wait_for_leader();
+    cluster.run_ok(&["certs", "add-client", cluster.path("made").to_str().unwrap(), "shop"]);
     let mut holder = cluster.command(&["tail", "-f"]).spawn().unwrap();
-    let check = || printed(&cluster.run(&["check"]));
+    let check = || output_text(&cluster.run(&["check"]));
     wait_for("all connection slots to be in use", || {
         Some(check()).filter(|text| text.starts_with("CRITICAL") && text.contains("; the limit is 1"))
     });
@@ -325,8 +327,8 @@ fn rejected_clients_show_in_check_metrics_and_the_log() {
     shop.arg("--context").arg(cluster.path("made/shop.toml")).args(["kv", "get", "key"]);
     let mut shop = shop.stderr(Stdio::null()).spawn().unwrap();
     let rejections = |broker: &usize| {
-        let metrics = get(http(&cluster, *broker), "/metrics").1;
-        value(&metrics, "sequor_clients_rejected_total{reason=\"connections_max\"}")
+        let metrics = get(monitoring_address(&cluster, *broker), "/metrics").1;
+        metric_value(&metrics, "sequor_clients_rejected_total{reason=\"connections_max\"}")
     };
     let broker = wait_for("several rejections", || (0..3).find(|broker| rejections(broker) >= 3.0));
     for child in [&mut shop, &mut holder] {
@@ -355,7 +357,7 @@ fn check_reports_why_peers_reject_a_broker() {
     fs::rename(&first, &data).unwrap();
     cluster.launch(0);
     let text = wait_for("the true reason", || {
-        let text = printed(&cluster.run(&["check"]));
+        let text = output_text(&cluster.run(&["check"]));
         text.starts_with("WARNING: broker 1 is rejected by broker 2 and broker 3\n").then_some(text)
     });
     assert!(text.contains("`sequor member replace 1`") && !text.contains("UDP"), "{text}");
@@ -371,27 +373,49 @@ fn panics_in_a_request_and_in_a_lease_expiry_stop_no_broker_and_make_check_criti
     let mut cluster = launch_monitored(cluster);
     let (exit, _, text) = cluster.run_with_input(&["kv", "put", "panic/put", "v"], b"");
     assert!(exit == 1 && text.contains("internal error"), "{exit}: {text}");
-    cluster.ok(&["kv", "put", "panic/delete", "v", "--ttl", "1s"]);
+    cluster.run_ok(&["kv", "put", "panic/delete", "v", "--ttl", "1s"]);
     let report = wait_for("`check` to name the expiry", || {
-        Some(cluster.run(&["check"])).filter(|output| printed(output).contains("LeaseExpiry"))
+        Some(cluster.run(&["check"])).filter(|output| output_text(output).contains("LeaseExpiry"))
     });
-    assert_eq!(code(&report), 2, "{}", printed(&report));
-    assert!(printed(&report).contains("the operation Txn has caused 1 panic"), "{}", printed(&report));
+    assert_eq!(exit_code_of(&report), 2, "{}", output_text(&report));
+    assert!(
+        output_text(&report).contains("the operation Txn has caused 1 panic"),
+        "{}",
+        output_text(&report)
+    );
 
-    cluster.ok(&["kv", "put", "other", "v"]);
-    assert_eq!(code(&cluster.run(&["kv", "get", "panic/put"])), 3, "the failed put has written nothing");
-    assert!(cluster.status().iter().all(|broker| broker["reachable"] == true), "{}", cluster.logs());
+    cluster.run_ok(&["kv", "put", "other", "v"]);
+    assert_eq!(
+        exit_code_of(&cluster.run(&["kv", "get", "panic/put"])),
+        3,
+        "the failed put has written nothing"
+    );
+    assert!(
+        cluster.status().iter().all(|broker| broker["reachable"] == true),
+        "{}",
+        cluster.broker_log_tails()
+    );
     wait_for("the metric to count both panics", || {
-        let count =
-            |broker| value(&get(http(&cluster, broker), "/metrics").1, "sequor_operation_panics_total");
+        let count = |broker| {
+            metric_value(
+                &get(monitoring_address(&cluster, broker), "/metrics").1,
+                "sequor_operation_panics_total",
+            )
+        };
         ((0..3).map(count).sum::<f64>() >= 2.0).then_some(())
     });
-    assert!(cluster.logs().contains(r#""operation":"LeaseExpiry""#), "{}", cluster.logs());
+    assert!(
+        cluster.broker_log_tails().contains(r#""operation":"LeaseExpiry""#),
+        "{}",
+        cluster.broker_log_tails()
+    );
 
     // A restart resets the panic count, as the advice of `check` says. Without the injected bug, the lease then
     // expires.
     cluster.inject_bug("");
     cluster.restart_all([0, 1, 2]);
-    wait_for("the lease to end", || (code(&cluster.run(&["kv", "get", "panic/delete"])) == 3).then_some(()));
-    assert!(!printed(&cluster.run(&["check"])).contains("panic"));
+    wait_for("the lease to end", || {
+        (exit_code_of(&cluster.run(&["kv", "get", "panic/delete"])) == 3).then_some(())
+    });
+    assert!(!output_text(&cluster.run(&["check"])).contains("panic"));
 }

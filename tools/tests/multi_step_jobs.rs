@@ -6,7 +6,7 @@ use std::{
     process::Stdio,
 };
 
-use crate::cluster::{Cluster, advised_command, wait_for};
+use crate::cluster::{Cluster, run_advised_command, wait_for};
 
 const FILE: &str = r#"
 name = "month"
@@ -32,7 +32,7 @@ backoff = "10ms"
 #[test]
 fn job_resumes_where_its_runner_was_killed() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let dir = cluster.path("job");
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("job.toml"), FILE).unwrap();
@@ -60,9 +60,9 @@ fn job_resumes_where_its_runner_was_killed() {
 
     fs::write(dir.join("well"), "").unwrap();
     assert!(run("2026-12").output().unwrap().status.success());
-    let status = String::from_utf8(cluster.ok(&["run", "status", "month", "2026-12"])).unwrap();
+    let status = String::from_utf8(cluster.run_ok(&["run", "status", "month", "2026-12"])).unwrap();
     assert_eq!(status.matches("done").count(), 3, "{status}");
-    let text = |args: &[&str]| String::from_utf8(cluster.ok(args)).unwrap();
+    let text = |args: &[&str]| String::from_utf8(cluster.run_ok(args)).unwrap();
     let list = text(&["run", "history"]);
     assert!(list.contains("month") && list.contains("2026-12") && list.contains("  complete\n"), "{list}");
 
@@ -91,10 +91,10 @@ fn job_resumes_where_its_runner_was_killed() {
     fs::remove_file(&paying).unwrap();
     let third = run("2027-01").spawn().unwrap();
     wait_for("its second step to run", || paying.exists().then_some(()));
-    let leases = String::from_utf8(cluster.ok(&["lease", "list", "--all", "-o", "json"])).unwrap();
+    let leases = String::from_utf8(cluster.run_ok(&["lease", "list", "--all", "-o", "json"])).unwrap();
     let leases = leases.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
     let lease = leases.into_iter().find(|lease| lease["purpose"] == "lock").unwrap()["lease"].to_string();
-    cluster.ok(&["lease", "revoke", &lease]);
+    cluster.run_ok(&["lease", "revoke", &lease]);
     let third = third.wait_with_output().unwrap();
     let message = String::from_utf8_lossy(&third.stderr);
     assert!(third.status.success() && message.contains("continues when it can"), "{third:?}");
@@ -104,7 +104,7 @@ fn job_resumes_where_its_runner_was_killed() {
 #[test]
 fn interrupted_step_waits_for_an_operator_to_resolve_it() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let file = cluster.path("job.toml");
     let started = cluster.path("begun");
     let script = format!("echo begun >> {0}; [ $(wc -l < {0}) -gt 1 ] || sleep 600", started.display());
@@ -126,7 +126,7 @@ fn interrupted_step_waits_for_an_operator_to_resolve_it() {
     assert_eq!(fs::read_to_string(&started).unwrap().lines().count(), 1, "it was not run again");
     let check = || String::from_utf8(cluster.run(&["check"]).stdout).unwrap();
     assert!(check().contains("the run 1 of j is stalled, s failed: its worker"), "{}", check());
-    cluster.ok(&["run", "cancel", "j", "1"]);
+    cluster.run_ok(&["run", "cancel", "j", "1"]);
     assert!(!check().contains("stalled"), "{}", check());
     assert!(run(&["--resolve", "s=again"]).output().unwrap().status.success());
     assert_eq!(fs::read_to_string(&started).unwrap().lines().count(), 2);
@@ -137,7 +137,7 @@ struct Job<'a>(&'a Cluster, PathBuf);
 
 impl<'a> Job<'a> {
     fn new(cluster: &'a Cluster) -> Self {
-        cluster.leader();
+        cluster.wait_for_leader();
         Self(cluster, cluster.path("job.toml"))
     }
 
@@ -210,7 +210,7 @@ fn step_gets_the_whole_result_of_its_dependency_or_does_not_start() {
     // A step that is added later needs a result that was not kept in full.
     job.write(&[("list", "seq 20000", "")]);
     assert_eq!(job.run(&["--id", "3"]).0, Some(0));
-    let explanation = String::from_utf8(cluster.ok(&["run", "why", "j", "3"])).unwrap();
+    let explanation = String::from_utf8(cluster.run_ok(&["run", "why", "j", "3"])).unwrap();
     assert!(
         explanation.contains("with 43,358 bytes of its result truncated")
             && explanation.trim().ends_with("20000"),
@@ -269,7 +269,7 @@ fn step_that_fails_after_its_commit_is_not_run_again() {
     let (code, message) = job.run(&[]);
     assert!(code == Some(3) && message.contains("code 2, last output: broken"), "{message}");
     assert_eq!(job.read("tried"), "tried\ntried\n", "the check reports that the step was not done");
-    let list = String::from_utf8(cluster.ok(&["run", "history", "j"])).unwrap();
+    let list = String::from_utf8(cluster.run_ok(&["run", "history", "j"])).unwrap();
     assert!(list.contains("pay failed: it exited with code 2"), "{list}");
     fs::write(cluster.path("well"), "").unwrap();
     assert_eq!(job.run(&[]).0, Some(0));
@@ -296,7 +296,7 @@ fn failed_step_runs_again_only_if_that_is_known_to_be_safe() {
     job.write(&[("pay it", PAY, "")]);
     let (_, message) = job.run(&["--id", "c d"]);
     fs::write(cluster.path("well"), "").unwrap();
-    assert!(advised_command(&cluster, &message, "=again").status.success());
+    assert!(run_advised_command(&cluster, &message, "=again").status.success());
     assert_eq!(job.read("paid"), "\n\n\n");
 }
 
@@ -331,7 +331,7 @@ fn resolve_applies_only_to_the_state_of_the_step_before_the_wait() {
         let config = sequor_client::Config::load(cluster.path("made/context.toml")).unwrap();
         let client = runtime.block_on(sequor_client::Client::connect(&config)).unwrap();
         wait_for("the second runner to wait", || {
-            (runtime.block_on(client.lock_entries("@job/j/1")).unwrap().len() == 2).then_some(())
+            (runtime.block_on(client.locks().entries("@job/j/1")).unwrap().len() == 2).then_some(())
         });
         fs::remove_file(&hold).unwrap();
         assert_eq!(first.join().unwrap().0, Some(0));

@@ -20,7 +20,7 @@ use sequor_jobs::{
 use serde::Deserialize;
 use tokio::runtime::Runtime;
 
-use crate::cluster::{Cluster, code, stderr_of, wait_for};
+use crate::cluster::{Cluster, exit_code_of, stderr_of, wait_for};
 
 #[derive(Debug, Deserialize)]
 struct Table {
@@ -71,7 +71,7 @@ struct CallOutcome {
     outcome: Option<&'static str>,
     result: Vec<u8>,
     /// Number of answers that the call did not ask its check for.
-    answers_left: usize,
+    unused_check_answers: usize,
 }
 
 /// Runs the steps of one scenario.
@@ -84,7 +84,7 @@ trait FrontEnd {
 }
 
 /// Runs all scenarios concurrently. `front_end` receives the name of the scenario's task.
-fn run_table<F: FrontEnd>(front_end: impl Fn(String) -> F + Sync) {
+fn run_scenarios<F: FrontEnd>(front_end: impl Fn(String) -> F + Sync) {
     let table: Table = toml::from_str(include_str!("once_behaviours.toml")).unwrap();
     let run_scenario = |number: usize, scenario: &Scenario| {
         let front_end = front_end(format!("task-{number:03}"));
@@ -96,7 +96,7 @@ fn run_table<F: FrontEnd>(front_end: impl Fn(String) -> F + Sync) {
                 assert_eq!(Some(outcome), step.expect.as_deref(), "{at}");
             } else {
                 let call = front_end.call(step);
-                assert_eq!((call.outcome, call.answers_left), (step.expect.as_deref(), 0), "{at}");
+                assert_eq!((call.outcome, call.unused_check_answers), (step.expect.as_deref(), 0), "{at}");
                 if let Some(result) = &step.result {
                     assert_eq!(String::from_utf8_lossy(&call.result), *result, "{at}");
                 }
@@ -118,21 +118,23 @@ fn run_table<F: FrontEnd>(front_end: impl Fn(String) -> F + Sync) {
 #[derive(Debug, thiserror::Error)]
 #[error("the work failed")]
 struct WorkFailure {
-    is_safe: bool,
+    is_safe_to_retry: bool,
 }
 
 struct Library<'a> {
     runtime: &'a Runtime,
     client: &'a Client,
     name: String,
-    runs: Arc<AtomicUsize>,
+    run_count: Arc<AtomicUsize>,
 }
 
 impl FrontEnd for Library<'_> {
     fn call(&self, step: &Step) -> CallOutcome {
         let ms = |time: Option<u64>| time.map(Duration::from_millis).into_iter();
         let mut once = self.client.once(&self.name).arguments(step.arguments());
-        once = once.grace(Duration::from_millis(step.grace_ms)).retry_on(|error: &WorkFailure| error.is_safe);
+        once = once
+            .grace(Duration::from_millis(step.grace_ms))
+            .retry_on(|error: &WorkFailure| error.is_safe_to_retry);
         once = ms(step.wait_ms).fold(once, RunOnceBuilder::wait);
         once = ms(step.retention_ms).fold(once, RunOnceBuilder::retention);
         once = ms(step.expire_after_ms).fold(once, RunOnceBuilder::expire_after);
@@ -149,14 +151,14 @@ impl FrontEnd for Library<'_> {
                 })
             });
         }
-        let (work, runs) = (step.work().to_owned(), Arc::clone(&self.runs));
+        let (work, runs) = (step.work().to_owned(), Arc::clone(&self.run_count));
         let call = self.runtime.spawn(once.run(move |_| async move {
             let run = runs.fetch_add(1, Ordering::SeqCst) + 1;
             match &*work {
                 "succeed" => Ok(format!("run {run}")),
                 "oversize" => Ok("x".repeat(CHUNKED_VALUE_BYTES_MAX + 1)),
                 "crash" => std::panic::resume_unwind(Box::new("the worker crashed")),
-                work => Err(WorkFailure { is_safe: work == "fail-safely" }),
+                work => Err(WorkFailure { is_safe_to_retry: work == "fail-safely" }),
             }
         }));
         let (outcome, result) = match self.runtime.block_on(call) {
@@ -168,8 +170,8 @@ impl FrontEnd for Library<'_> {
             Ok(Err(error)) => panic!("{error:?}"),
             Err(_panicked) => (None, None),
         };
-        let answers_left = answers.lock().unwrap().len();
-        CallOutcome { outcome, result: result.unwrap_or_default().into(), answers_left }
+        let unused_check_answers = answers.lock().unwrap().len();
+        CallOutcome { outcome, result: result.unwrap_or_default().into(), unused_check_answers }
     }
 
     fn operate(&self, action: &str, supply: Option<&str>) -> bool {
@@ -184,7 +186,7 @@ impl FrontEnd for Library<'_> {
     }
 
     fn runs(&self) -> usize {
-        self.runs.load(Ordering::SeqCst)
+        self.run_count.load(Ordering::SeqCst)
     }
 
     fn state(&self) -> String {
@@ -205,7 +207,7 @@ fn library_follows_the_table() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let config = Config::load(cluster.path("made/context.toml")).unwrap();
     let client = runtime.block_on(Client::connect(&config)).unwrap();
-    run_table(|name| Library { runtime: &runtime, client: &client, name, runs: Arc::default() });
+    run_scenarios(|name| Library { runtime: &runtime, client: &client, name, run_count: Arc::default() });
 }
 
 /// The work. It reads its behaviour from the environment, because the command line identifies the task.
@@ -232,7 +234,7 @@ impl CommandLine<'_> {
         self.cluster.path(&format!("{}.{suffix}", self.name))
     }
 
-    fn lines(&self, suffix: &str) -> usize {
+    fn count_file_lines(&self, suffix: &str) -> usize {
         fs::read_to_string(self.file(suffix)).unwrap_or_default().lines().count()
     }
 }
@@ -270,7 +272,7 @@ impl FrontEnd for CommandLine<'_> {
             1 | 75 if says("The next call runs its command again") => "failed",
             _ => panic!("{output:?}"),
         });
-        CallOutcome { outcome, result: output.stdout, answers_left: self.lines("answers") }
+        CallOutcome { outcome, result: output.stdout, unused_check_answers: self.count_file_lines("answers") }
     }
 
     fn operate(&self, action: &str, supply: Option<&str>) -> bool {
@@ -281,16 +283,16 @@ impl FrontEnd for CommandLine<'_> {
             once.arg("--result").arg(self.file("result"));
         }
         let output = once.output().unwrap();
-        assert!(matches!(code(&output), 0 | 3), "{output:?}");
+        assert!(matches!(exit_code_of(&output), 0 | 3), "{output:?}");
         output.status.success()
     }
 
     fn runs(&self) -> usize {
-        self.lines("runs")
+        self.count_file_lines("runs")
     }
 
     fn state(&self) -> String {
-        let listed = self.cluster.ok(&["once", "--list", &self.name, "-o", "json"]);
+        let listed = self.cluster.run_ok(&["once", "--list", &self.name, "-o", "json"]);
         if listed.is_empty() {
             return "absent".to_owned();
         }
@@ -301,6 +303,6 @@ impl FrontEnd for CommandLine<'_> {
 #[test]
 fn command_line_follows_the_table() {
     let cluster = Cluster::start();
-    cluster.leader();
-    run_table(|name| CommandLine { cluster: &cluster, name });
+    cluster.wait_for_leader();
+    run_scenarios(|name| CommandLine { cluster: &cluster, name });
 }

@@ -15,12 +15,12 @@ fn append(cluster: &Cluster, producer: &str, input: &str) -> (Option<i32>, Strin
     (Some(code), stderr)
 }
 
-fn value(cluster: &Cluster, args: &[&str]) -> Value {
-    serde_json::from_slice(&cluster.ok(args)).unwrap()
+fn run_json(cluster: &Cluster, args: &[&str]) -> Value {
+    serde_json::from_slice(&cluster.run_ok(args)).unwrap()
 }
 
-fn text(cluster: &Cluster, args: &[&str]) -> String {
-    String::from_utf8(cluster.ok(args)).unwrap()
+fn run_text(cluster: &Cluster, args: &[&str]) -> String {
+    String::from_utf8(cluster.run_ok(args)).unwrap()
 }
 
 /// Returns the exit code and stderr of a finished process.
@@ -31,11 +31,11 @@ fn code_and_stderr(output: &Output) -> (Option<i32>, String) {
 #[test]
 fn producers_are_listed_and_shown() {
     let cluster = Cluster::start();
-    assert_eq!(text(&cluster, &["producer", "list", "-o", "json"]), "", "no producer, no line");
+    assert_eq!(run_text(&cluster, &["producer", "list", "-o", "json"]), "", "no producer, no line");
     for (name, input) in [("b", "1\n2\n"), ("a", "1\n"), ("c\u{1b}[31m", "1\n")] {
         assert_eq!(append(&cluster, name, input).0, Some(0));
     }
-    let listed = text(&cluster, &["producer", "list", "-o", "json"]);
+    let listed = run_text(&cluster, &["producer", "list", "-o", "json"]);
     let listed: Vec<Value> = listed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let names: Vec<_> = listed.iter().map(|producer| producer["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["a", "b", "c\u{1b}[31m"]);
@@ -43,13 +43,13 @@ fn producers_are_listed_and_shown() {
         listed[1],
         json!({"name": "b", "id": 1, "epoch": 1, "next_sequence": 2, "aborted": 0, "retired": false})
     );
-    let table = text(&cluster, &["producer", "list", "--after", "a"]);
+    let table = run_text(&cluster, &["producer", "list", "--after", "a"]);
     assert_eq!(table.lines().count(), 3, "{table}");
     assert!(!table.contains('\u{1b}'), "a name cannot inject terminal escape sequences: {table}");
-    let info = value(&cluster, &["producer", "show", "b", "-o", "json"]);
+    let info = run_json(&cluster, &["producer", "show", "b", "-o", "json"]);
     assert_eq!((&info["next_sequence"], &info["batches"][0]["records"]), (&json!(2), &json!(2)));
-    cluster.ok(&["producer", "annotate", "b", "ask the billing team"]);
-    assert_eq!(value(&cluster, &["producer", "show", "b", "-o", "json"])["note"], "ask the billing team");
+    cluster.run_ok(&["producer", "annotate", "b", "ask the billing team"]);
+    assert_eq!(run_json(&cluster, &["producer", "show", "b", "-o", "json"])["note"], "ask the billing team");
     let (_, stderr) = code_and_stderr(&cluster.run(&["producer", "annotate", "b", &"x".repeat(1025)]));
     assert!(stderr.contains("producer note is 1025 bytes, but the limit is 1024"), "{stderr}");
     let (_, stderr) = code_and_stderr(&cluster.run(&["producer", "list"]));
@@ -64,7 +64,7 @@ fn aborted_sequence_number_is_never_written() {
     let cluster = Cluster::start();
     assert_eq!(append(&cluster, "p", "1\n2\n").0, Some(0));
     let resolve = |number: &str, abort_flags: &[&str]| {
-        value(&cluster, &[&["producer", "resolve", "p", number, "-o", "json"], abort_flags].concat())
+        run_json(&cluster, &[&["producer", "resolve", "p", number, "-o", "json"], abort_flags].concat())
     };
     assert_eq!(resolve("1", &[]), json!({"sequence": 1, "outcome": "committed", "offset": 1, "epoch": 1}));
     assert_eq!(
@@ -79,11 +79,11 @@ fn aborted_sequence_number_is_never_written() {
         resolve("2", &["--abort", "--yes"]),
         json!({"sequence": 2, "outcome": "aborted", "offset": null, "epoch": null})
     );
-    assert_eq!(text(&cluster, &["producer", "resolve", "p", "1"]), "committed at offset 1 by epoch 1\n");
+    assert_eq!(run_text(&cluster, &["producer", "resolve", "p", "1"]), "committed at offset 1 by epoch 1\n");
     let (code, stderr) = append(&cluster, "p", "1\n2\n3\n4\n5\n");
     assert_eq!(code, Some(3), "{stderr}");
     assert!(stderr.contains("lines 3 to 4 can never be written"), "{stderr}");
-    assert_eq!(value(&cluster, &["producer", "show", "p", "-o", "json"])["aborted"], json!([[2, 4]]));
+    assert_eq!(run_json(&cluster, &["producer", "show", "p", "-o", "json"])["aborted"], json!([[2, 4]]));
 }
 
 #[test]
@@ -98,21 +98,21 @@ fn retired_name_is_closed_permanently() {
         stderr.contains("discards its deduplication state") && stderr.contains("every record again"),
         "{stderr}"
     );
-    let printed = text(&cluster, &["producer", "retire", "p", "--yes"]);
+    let printed = run_text(&cluster, &["producer", "retire", "p", "--yes"]);
     assert_eq!(printed, "p is retired: 2 sequence numbers used, and none will follow\n");
-    assert_eq!(text(&cluster, &["producer", "retire", "p", "--yes"]), printed, "retiring is idempotent");
+    assert_eq!(run_text(&cluster, &["producer", "retire", "p", "--yes"]), printed, "retiring is idempotent");
     let (code, stderr) = append(&cluster, "p", "1\n2\n3\n");
     assert_eq!(code, Some(3), "{stderr}");
     assert!(stderr.contains("retired"), "{stderr}");
     let (code, stderr) = append(&cluster, "p", "");
     assert_eq!(code, Some(3), "{stderr}");
     assert!(stderr.contains("retired"), "the retirement is reported before the input mismatch: {stderr}");
-    assert_eq!(cluster.ok(&["tail"]), b"1\n2\n", "its records stay");
-    assert_eq!(value(&cluster, &["producer", "show", "p", "-o", "json"])["retired"], json!(true));
+    assert_eq!(cluster.run_ok(&["tail"]), b"1\n2\n", "its records stay");
+    assert_eq!(run_json(&cluster, &["producer", "show", "p", "-o", "json"])["retired"], json!(true));
 }
 
 /// Appends one line, runs the command `meanwhile`, and appends two more. Returns the exit code and stderr.
-fn append_around(cluster: &Cluster, args: &[&str], meanwhile: &[&str]) -> (Option<i32>, String) {
+fn append_around_command(cluster: &Cluster, args: &[&str], meanwhile: &[&str]) -> (Option<i32>, String) {
     let mut command = cluster.command(&["append"]);
     command.args(args).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
@@ -120,7 +120,7 @@ fn append_around(cluster: &Cluster, args: &[&str], meanwhile: &[&str]) -> (Optio
     let end = cluster.status().iter().filter_map(|row| row["end_offset"].as_u64()).max().unwrap();
     stdin.write_all(b"a1\n").unwrap();
     cluster.wait_for_offset(end + 1);
-    cluster.ok(meanwhile);
+    cluster.run_ok(meanwhile);
     stdin.write_all(b"a2\na3\n").unwrap();
     drop(stdin);
     code_and_stderr(&child.wait_with_output().unwrap())
@@ -134,7 +134,7 @@ fn append_aborted_or_retired_midway_advises_against_rerunning() {
         (&["--verify", "--producer", "q"], &["producer", "resolve", "q", "2", "--abort", "--yes"]),
         (&["--continue", "--producer", "r"], &["producer", "retire", "r", "--yes"]),
     ] {
-        let (code, stderr) = append_around(&cluster, args, meanwhile);
+        let (code, stderr) = append_around_command(&cluster, args, meanwhile);
         assert_eq!(code, Some(3), "{stderr}");
         assert!(
             stderr.contains("only the first 1 ") && stderr.contains("do not run the same command again"),

@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, wait_for};
 const PAGE: &str = include_str!("../../docs/locks.md");
 
 /// Starts a process that waits for a reboot slot for `machine`.
-fn spawn_take(cluster: &Cluster, machine: &str) -> Child {
+fn spawn_slot_waiter(cluster: &Cluster, machine: &str) -> Child {
     let take = ["reboot-lock", "take", "--machine", machine];
     cluster.command(&take).stdout(Stdio::null()).spawn().unwrap()
 }
@@ -24,8 +24,8 @@ fn run(cluster: &Cluster, args: &[&str]) -> (i32, String) {
 }
 
 /// Returns the hosts that hold a slot, and those that are waiting.
-fn list(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
-    let listed = String::from_utf8(cluster.ok(&["reboot-lock", "list", "-o", "json"])).unwrap();
+fn holders_and_waiters(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
+    let listed = String::from_utf8(cluster.run_ok(&["reboot-lock", "list", "-o", "json"])).unwrap();
     let (mut down, mut waiting) = (Vec::new(), Vec::new());
     for line in listed.lines() {
         let row: Value = serde_json::from_str(line).unwrap();
@@ -38,36 +38,38 @@ fn list(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
 #[test]
 fn one_host_reboots_at_a_time_until_it_releases_despite_crashes() {
     let mut cluster = Cluster::start();
-    assert!(spawn_take(&cluster, "web-1").wait().unwrap().success());
+    assert!(spawn_slot_waiter(&cluster, "web-1").wait().unwrap().success());
     // The process that took the slot has exited, as in a reboot. The other hosts queue in order.
     let mut others = Vec::new();
     for machine in ["web-2", "web-3", "web-4"] {
-        others.push(spawn_take(&cluster, machine));
-        wait_for("the host to be queued", || (list(&cluster).1.len() == others.len()).then_some(()));
+        others.push(spawn_slot_waiter(&cluster, machine));
+        wait_for("the host to be queued", || {
+            (holders_and_waiters(&cluster).1.len() == others.len()).then_some(())
+        });
     }
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     cluster.kill(leader);
     cluster.launch(leader);
     // One host crashes while it waits.
     others[1].kill().unwrap();
     others[1].wait().unwrap();
-    assert_eq!(list(&cluster).0, ["web-1"]);
+    assert_eq!(holders_and_waiters(&cluster).0, ["web-1"]);
     assert_eq!(run(&cluster, &["take", "--machine", "web-1"]).0, 0, "the host keeps its slot");
     let (code, stderr) = run(&cluster, &["take", "--machine", "web-5", "--no-wait"]);
     assert!(code == 3 && stderr.contains("held by web-1, which"), "{code} {stderr}");
 
     assert_eq!(run(&cluster, &["release", "--machine", "web-1"]).0, 0);
     assert!(others[0].wait().unwrap().success());
-    assert_eq!(list(&cluster).0, ["web-2"]);
+    assert_eq!(holders_and_waiters(&cluster).0, ["web-2"]);
     assert!(others[2].try_wait().unwrap().is_none());
     // The host `web-2` never comes back.
     cluster.kill_all();
     (0..3).for_each(|broker| cluster.launch(broker));
     assert_eq!(run(&cluster, &["remove", "web-2"]).0, 2);
-    assert_eq!(list(&cluster).0, ["web-2"]);
+    assert_eq!(holders_and_waiters(&cluster).0, ["web-2"]);
     assert_eq!(run(&cluster, &["remove", "web-2", "--yes"]).0, 0);
     assert!(others[2].wait().unwrap().success());
-    assert_eq!(list(&cluster), (vec!["web-4".to_owned()], vec![]));
+    assert_eq!(holders_and_waiters(&cluster), (vec!["web-4".to_owned()], vec![]));
     assert_eq!(run(&cluster, &["remove", "web-2", "--yes"]).0, 3, "the host has no slot");
 }
 

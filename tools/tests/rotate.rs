@@ -12,10 +12,10 @@ use std::{
     time::Duration,
 };
 
-use crate::cluster::{Cluster, env_or};
+use crate::cluster::{Cluster, env_number_or};
 
 /// Returns the lines of a log and of its rotated files, by file name suffix.
-fn lines(log: &Path) -> BTreeMap<String, Vec<String>> {
+fn lines_by_suffix(log: &Path) -> BTreeMap<String, Vec<String>> {
     let name = log.file_name().unwrap().to_str().unwrap();
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(log.parent().unwrap()).unwrap() {
@@ -37,10 +37,10 @@ fn lines(log: &Path) -> BTreeMap<String, Vec<String>> {
 #[test]
 fn each_log_is_rotated_once_and_keeps_its_lines_despite_kills() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let logs = cluster.path("logs");
     fs::create_dir(&logs).unwrap();
-    for round in 0..env_or("SEQUOR_TEST_ROUNDS", 6) {
+    for round in 0..env_number_or("SEQUOR_TEST_ROUNDS", 6) {
         let (one, two) = (logs.join(format!("{round}-one.log")), logs.join(format!("{round}-two.log")));
         let hook_log = logs.join(format!("{round}-told"));
         fs::write(&one, "first\n").unwrap();
@@ -65,7 +65,7 @@ fn each_log_is_rotated_once_and_keeps_its_lines_despite_kills() {
         }
         assert!(rotate().status().unwrap().success());
         for log in [&one, &two] {
-            let found = lines(log);
+            let found = lines_by_suffix(log);
             assert_eq!(found[""], ["second"], "round {round}: {found:?}");
             assert_eq!(found.values().flatten().count(), 2, "round {round}: {found:?}");
         }
@@ -80,7 +80,7 @@ fn each_log_is_rotated_once_and_keeps_its_lines_despite_kills() {
 #[test]
 fn work_left_by_earlier_periods_is_finished_in_the_next_one() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let logs = cluster.path("logs");
     fs::create_dir(&logs).unwrap();
     let rotate = |log: &str, more: &[&str]| {
@@ -140,7 +140,7 @@ fn work_left_by_earlier_periods_is_finished_in_the_next_one() {
 #[test]
 fn old_file_is_kept_while_a_process_writes_to_it() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let log = cluster.path("app.log");
     for name in ["app.log", "app.log-20200101", "app.log-20200102", "app.log-20200103"] {
         fs::write(cluster.path(name), "a line\n").unwrap();
@@ -149,6 +149,6 @@ fn old_file_is_kept_while_a_process_writes_to_it() {
     let _reader = fs::File::open(cluster.path("app.log-20200103")).unwrap();
     let done = cluster.run(&["rotate", "app", "--compress", "--keep", "2", log.to_str().unwrap()]);
     assert!(String::from_utf8_lossy(&done.stderr).contains("app.log-20200101 is skipped"), "{done:?}");
-    let old: Vec<_> = lines(&log).into_keys().filter(|name| name.starts_with("-2020")).collect();
+    let old: Vec<_> = lines_by_suffix(&log).into_keys().filter(|name| name.starts_with("-2020")).collect();
     assert_eq!(old, ["-20200101", "-20200103.gz"]);
 }

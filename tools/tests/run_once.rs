@@ -12,7 +12,7 @@ use rustix::{
 };
 use serde_json::Value;
 
-use crate::cluster::{Cluster, advised_command, sequor};
+use crate::cluster::{Cluster, run_advised_command, sequor};
 
 fn command(cluster: &Cluster, flags: &[&str], script: &str) -> Command {
     let mut command = cluster.command(&[&["once"], flags, &["--", "sh", "-c", script]].concat());
@@ -28,12 +28,12 @@ fn once(cluster: &Cluster, flags: &[&str], script: &str) -> (i32, String, String
 }
 
 /// Returns how often a script has executed `echo >> runs`.
-fn runs(cluster: &Cluster) -> usize {
+fn count_runs(cluster: &Cluster) -> usize {
     fs::read(cluster.path("runs")).unwrap_or_default().len()
 }
 
-fn states(cluster: &Cluster, prefix: &str) -> Vec<String> {
-    let listed = String::from_utf8(cluster.ok(&["once", "--list", prefix, "-o", "json"])).unwrap();
+fn task_states(cluster: &Cluster, prefix: &str) -> Vec<String> {
+    let listed = String::from_utf8(cluster.run_ok(&["once", "--list", prefix, "-o", "json"])).unwrap();
     let state = |line| serde_json::from_str::<Value>(line).unwrap()["state"].as_str().unwrap().to_owned();
     listed.lines().map(state).collect()
 }
@@ -43,27 +43,32 @@ fn advice_for_an_unknown_outcome_resolves_it() {
     const SCRIPT: &str = "echo >> runs; [ -e fixed ] || timeout 0.01 sleep 600";
     let cluster = Cluster::start();
     let (first, second) = (once(&cluster, &["it's 1"], SCRIPT), once(&cluster, &["it's 2"], SCRIPT));
-    assert_eq!((first.0, second.0, once(&cluster, &["it's 1"], SCRIPT).0, runs(&cluster)), (124, 124, 3, 2));
+    assert_eq!(
+        (first.0, second.0, once(&cluster, &["it's 1"], SCRIPT).0, count_runs(&cluster)),
+        (124, 124, 3, 2)
+    );
     fs::write(cluster.path("fixed"), "").unwrap();
-    assert!(advised_command(&cluster, &first.2, "--resolve again").status.success());
+    assert!(run_advised_command(&cluster, &first.2, "--resolve again").status.success());
     let report = String::from_utf8(cluster.run(&["check"]).stdout).unwrap();
-    assert!(advised_command(&cluster, &report, "--resolve done").status.success());
+    assert!(run_advised_command(&cluster, &report, "--resolve done").status.success());
     assert_eq!((once(&cluster, &["it's 1"], SCRIPT).0, once(&cluster, &["it's 2"], SCRIPT).0), (0, 0));
-    assert_eq!(runs(&cluster), 3);
+    assert_eq!(count_runs(&cluster), 3);
     let rejected = cluster.run(&["once", "it's 1", "--resolve", "again"]);
     assert!(
-        advised_command(&cluster, &String::from_utf8_lossy(&rejected.stderr), "--delete").status.success()
+        run_advised_command(&cluster, &String::from_utf8_lossy(&rejected.stderr), "--delete")
+            .status
+            .success()
     );
-    assert_eq!(cluster.ok(&["once", "it", "--delete-prefix"]), b"deleted 1 task\n");
+    assert_eq!(cluster.run_ok(&["once", "it", "--delete-prefix"]), b"deleted 1 task\n");
 }
 
 #[test]
 fn only_a_missing_program_leaves_the_name_unused() {
     let cluster = Cluster::start();
     assert_eq!(cluster.run(&["once", "a", "--", "./no-such-program"]).status.code(), Some(127));
-    assert_eq!(states(&cluster, "a").len(), 0);
+    assert_eq!(task_states(&cluster, "a").len(), 0);
     assert_eq!(once(&cluster, &["a"], "echo >> runs; ./no-such-program").0, 127);
-    assert_eq!(states(&cluster, "a"), ["unknown"]);
+    assert_eq!(task_states(&cluster, "a"), ["unknown"]);
 }
 
 #[test]
@@ -96,7 +101,7 @@ fn concurrent_call_waits_for_the_outcome() {
         let mut second = second.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut stderr = BufReader::new(second.stderr.take().unwrap()).lines();
         assert!(stderr.next().unwrap().unwrap().ends_with(&format!("process {}", first.id())));
-        assert_eq!(states(&cluster, name), ["running"]);
+        assert_eq!(task_states(&cluster, name), ["running"]);
         assert_eq!(once(&cluster, &[name, "--no-wait"], SCRIPT).0, 3);
         // Close the pipe before the command prints its last line.
         drop(printed);
@@ -108,7 +113,7 @@ fn concurrent_call_waits_for_the_outcome() {
         let expected = if is_killed { (Some(3), &b""[..]) } else { (Some(0), &b"begun\n\n"[..]) };
         assert_eq!((second.status.code(), &second.stdout[..]), expected);
     }
-    assert_eq!(runs(&cluster), 2);
+    assert_eq!(count_runs(&cluster), 2);
 }
 
 #[test]
@@ -132,7 +137,7 @@ fn terminated_command_has_an_unknown_outcome_whatever_its_exit_code() {
         BufReader::new(call.stdout.take().unwrap()).lines().next();
         kill_process(Pid::from_child(&call), Signal::TERM).unwrap();
         assert_eq!(call.wait().unwrap().code(), Some(143));
-        assert_eq!(states(&cluster, code), ["unknown"]);
+        assert_eq!(task_states(&cluster, code), ["unknown"]);
     }
 }
 
@@ -141,8 +146,8 @@ fn usage_that_could_duplicate_work_or_deadlock_runs_nothing() {
     const SCRIPT: &str = "echo >> runs; exit 7";
     let cluster = Cluster::start();
     assert_eq!(once(&cluster, &["a", "--check", "cat ledger | grep -q 9"], SCRIPT).0, 2);
-    assert_eq!((once(&cluster, &["a", "--resolve", "again"], SCRIPT).0, runs(&cluster)), (2, 0));
-    assert_eq!((once(&cluster, &["--mistyped"], SCRIPT).0, runs(&cluster)), (2, 0));
+    assert_eq!((once(&cluster, &["a", "--resolve", "again"], SCRIPT).0, count_runs(&cluster)), (2, 0));
+    assert_eq!((once(&cluster, &["--mistyped"], SCRIPT).0, count_runs(&cluster)), (2, 0));
     let resolved = cluster.run(&["once", "-x7", "--resolve", "done"]);
     assert!(String::from_utf8_lossy(&resolved.stderr).contains("there is no task -x7"), "{resolved:?}");
     let nested = format!("{0} once c -- {0} once b -- true", env!("CARGO_BIN_EXE_sequor"));
@@ -157,7 +162,7 @@ fn check_that_fails_with_exit_code_1_permits_no_attempt() {
     assert_eq!(once(&cluster, &flags, "echo >> runs; exit 28").0, 28);
     let (code, _, stderr) = once(&cluster, &flags, "echo >> runs; exit 28");
     assert!(stderr.contains("does not count as not done: cat: missing-ledger"), "{stderr}");
-    assert_eq!((code, runs(&cluster)), (3, 1));
+    assert_eq!((code, count_runs(&cluster)), (3, 1));
 }
 
 #[test]
@@ -167,12 +172,12 @@ fn acl_or_quota_rejection_of_the_outcome_does_not_block_the_caller() {
     assert!(
         add.args(["certs", "add-client"]).arg(cluster.path("made")).arg("one").status().unwrap().success()
     );
-    cluster.ok(&["access", "grant", "one", "once a/*, limit keys:500kB"]);
+    cluster.run_ok(&["access", "grant", "one", "once a/*, limit keys:500kB"]);
     let as_one = |name| [name, "--context", "made/one.toml"];
 
     const LONG: &str = "echo >> runs; yes | head -c 900000";
     let (first, second) = (once(&cluster, &as_one("a/1"), LONG), once(&cluster, &as_one("a/1"), LONG));
-    assert_eq!((first.0, first.1.len(), second.0, runs(&cluster)), (0, 900_000, 7, 1));
+    assert_eq!((first.0, first.1.len(), second.0, count_runs(&cluster)), (0, 900_000, 7, 1));
     assert!(
         first.2.contains("is not stored") && second.2.contains("is not stored"),
         "{} {}",

@@ -25,7 +25,7 @@ pub(crate) fn full_pipe() -> (PipeReader, PipeWriter) {
 }
 
 /// Reads a pipe to its end, a few bytes at a time. Returns the text without the zeros of [`full_pipe`].
-fn read(mut reader: PipeReader) -> String {
+fn read_slowly(mut reader: PipeReader) -> String {
     let (mut all, mut chunk) = (Vec::new(), [0; 16]);
     while let count @ 1.. = reader.read(&mut chunk).unwrap() {
         all.extend(chunk[..count].iter().filter(|byte| **byte != 0));
@@ -39,7 +39,7 @@ fn terminate(child: &mut Child) -> Option<i32> {
 }
 
 /// Starts a job with these commands as its steps, and both outputs in one pipe.
-fn job(cluster: &Cluster, name: &str, scripts: [&str; 2], output: PipeWriter) -> Child {
+fn spawn_job(cluster: &Cluster, name: &str, scripts: [&str; 2], output: PipeWriter) -> Child {
     let step =
         |(number, script)| format!("[[step]]\nname = 's{number}'\ncommand = ['sh', '-c', '{script}']\n");
     let steps: String = (1..).zip(scripts).map(step).collect();
@@ -61,8 +61,8 @@ fn brokers_with_a_blocked_stderr_serve_and_stop() {
             .spawn()
             .unwrap()
     });
-    cluster.leader();
-    cluster.ok(&["kv", "put", "key", "value"]);
+    cluster.wait_for_leader();
+    cluster.run_ok(&["kv", "put", "key", "value"]);
     for mut broker in brokers {
         assert_eq!(terminate(&mut broker), Some(0));
     }
@@ -71,15 +71,15 @@ fn brokers_with_a_blocked_stderr_serve_and_stop() {
 #[test]
 fn job_is_not_blocked_by_its_reader_and_keeps_the_order_of_its_lines() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let is_done = |name: &str| wait_for("the last step", || cluster.path(name).exists().then_some(()));
     let numbers = |last: u64| (1..=last).map(|number| format!("{number}\n")).collect::<String>();
 
     // The job finishes before its output is read.
     let (reader, output) = full_pipe();
-    let mut stuck = job(&cluster, "stuck", ["seq 400000 >&2", "touch stuck.done"], output);
+    let mut stuck = spawn_job(&cluster, "stuck", ["seq 400000 >&2", "touch stuck.done"], output);
     is_done("stuck.done");
-    let text = read(reader);
+    let text = read_slowly(reader);
     assert!(stuck.wait().unwrap().success());
     let (kept, rest) = text.split_once('{').expect("a line reports the dropped output");
     let (gap, rest) = rest.split_once('\n').unwrap();
@@ -91,13 +91,13 @@ fn job_is_not_blocked_by_its_reader_and_keeps_the_order_of_its_lines() {
 
     // Write more output to a slow reader than the output queue holds.
     let (reader, output) = io::pipe().unwrap();
-    let mut slow = job(&cluster, "slow", ["seq 300000 >&2", "true"], output);
-    assert!(read(reader).starts_with(&(numbers(300_000) + "s1  done")));
+    let mut slow = spawn_job(&cluster, "slow", ["seq 300000 >&2", "true"], output);
+    assert!(read_slowly(reader).starts_with(&(numbers(300_000) + "s1  done")));
     assert!(slow.wait().unwrap().success());
 
     // A command whose stdout is still blocked has not finished, so SIGTERM interrupts it.
     let (_reader, output) = full_pipe();
-    let mut ended = job(&cluster, "ended", ["true", "touch ended.done"], output);
+    let mut ended = spawn_job(&cluster, "ended", ["true", "touch ended.done"], output);
     is_done("ended.done");
     assert_eq!(terminate(&mut ended), Some(143));
 }
@@ -115,9 +115,9 @@ fn log_format_is_text_or_json_as_requested() {
     assert!(text.starts_with("20") && !text.contains('\u{1b}'), "{text}");
 }
 
-fn sources(dir: &Path) -> Vec<PathBuf> {
+fn source_files(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] }).collect()
+    paths.flat_map(|path| if path.is_dir() { source_files(&path) } else { vec![path] }).collect()
 }
 
 /// Returns every line of production code with its file, without tests and comments.
@@ -140,7 +140,7 @@ pub(crate) fn production_lines() -> Vec<(PathBuf, String)> {
         "tools/capture",
         "tools/gateway",
     ];
-    let files = crates.iter().flat_map(|name| sources(&root.join(name).join("src")));
+    let files = crates.iter().flat_map(|name| source_files(&root.join(name).join("src")));
     let mut all = Vec::new();
     for path in files.filter(|path| !path.ends_with("tests.rs")) {
         let text = fs::read_to_string(&path).unwrap_or_default();

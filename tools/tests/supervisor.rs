@@ -15,9 +15,9 @@ use rustix::{
 use sequor_jobs::{MissedRunPolicy, RetryOn};
 
 use crate::{
-    cluster::{Cluster, is_ignored, send, sequor, wait_for},
+    cluster::{Cluster, is_signal_ignored, send_signal, sequor, wait_for},
     cron::{add_due_schedule, default_schedule, schedule_with},
-    locks::{processes, watchdog},
+    locks::{find_processes, watchdog_pids},
     stalled_stdout::{full_pipe, production_lines},
 };
 
@@ -38,7 +38,7 @@ const HOLDERS: [&str; 9] = [
     "rotate packed packed.log --compress TTL",
 ];
 
-fn text(cluster: &Cluster, args: &[&str]) -> String {
+fn run_text(cluster: &Cluster, args: &[&str]) -> String {
     String::from_utf8(cluster.run(args).stdout).unwrap()
 }
 
@@ -68,16 +68,16 @@ fn assert_nothing_outlives_its_lease(case: u32, inject_fault: fn(&Child)) -> Clu
         let mut command = cluster.command(&words.split(' ').collect::<Vec<_>>());
         let holder =
             command.current_dir(cluster.path("")).env("PATH", &path).env("LONG", &long).spawn().unwrap();
-        wait_for(&words, || (processes(&[&long]).len() == 2).then_some(()));
+        wait_for(&words, || (find_processes(&[&long]).len() == 2).then_some(()));
         inject_fault(&holder);
         (holder, ttl_ms, long, words)
     });
     for (holder, ttl_ms, long, words) in holders.collect::<Vec<_>>() {
-        let leases = || String::from_utf8(cluster.ok(&["lease", "list", "--all", "-o", "json"])).unwrap();
+        let leases = || String::from_utf8(cluster.run_ok(&["lease", "list", "--all", "-o", "json"])).unwrap();
         wait_for("the lease to expire", || {
             (!leases().contains(&format!("\"ttl_ms\":{ttl_ms}"))).then_some(())
         });
-        assert_eq!(processes(&[&long]), [], "{words}");
+        assert_eq!(find_processes(&[&long]), [], "{words}");
         kill_and_wait(holder);
     }
     cluster
@@ -85,15 +85,15 @@ fn assert_nothing_outlives_its_lease(case: u32, inject_fault: fn(&Child)) -> Clu
 
 #[test]
 fn no_command_outlives_the_lease_of_a_frozen_holder() {
-    assert_nothing_outlives_its_lease(1, |holder| send(holder, Signal::STOP));
+    assert_nothing_outlives_its_lease(1, |holder| send_signal(holder, Signal::STOP));
 }
 
 #[test]
 fn no_command_outlives_a_killed_holder_even_if_its_watchdog_was_stopped() {
     let cluster = assert_nothing_outlives_its_lease(2, |holder| {
-        send(holder, Signal::STOP);
-        watchdog(holder).for_each(|watchdog| kill_process(watchdog, Signal::STOP).unwrap());
-        send(holder, Signal::KILL);
+        send_signal(holder, Signal::STOP);
+        watchdog_pids(holder).for_each(|watchdog| kill_process(watchdog, Signal::STOP).unwrap());
+        send_signal(holder, Signal::KILL);
     });
     // The next rotation uses the real `gzip` instead of the test script.
     let mut next = cluster.command(&["rotate", "packed", "packed.log", "--compress"]);
@@ -108,7 +108,7 @@ fn no_command_outlives_a_killed_holder_even_if_its_watchdog_was_stopped() {
 #[test]
 fn every_supervised_command_has_the_same_options() {
     let cluster = Cluster::start();
-    cluster.leader();
+    cluster.wait_for_leader();
     let long = format!("{}.9", 2_000_000 + std::process::id());
     let daemon = format!("setsid sleep {long} < /dev/null > /dev/null 2>&1 &");
     let run = |words: &str, script: &str| {
@@ -142,10 +142,12 @@ fn every_supervised_command_has_the_same_options() {
         schedule_with(|schedule| schedule.leave_running = true),
     );
     let worker = cluster.command(&["cron", "run", "--allow-any"]).spawn().unwrap();
-    wait_for("the run to end", || text(&cluster, &["cron", "history", "due"]).contains("done").then_some(()));
+    wait_for("the run to end", || {
+        run_text(&cluster, &["cron", "history", "due"]).contains("done").then_some(())
+    });
     kill_and_wait(worker);
     let daemons =
-        wait_for("all daemons", || Some(processes(&[&long])).filter(|all| all.len() > holders.len()));
+        wait_for("all daemons", || Some(find_processes(&[&long])).filter(|all| all.len() > holders.len()));
     daemons.into_iter().for_each(|daemon| kill_process(daemon, Signal::KILL).unwrap());
 }
 
@@ -185,7 +187,7 @@ fn worker_that_loses_its_acl_rule_exits_and_another_takes_over() {
             .unwrap()
             .success()
     );
-    cluster.ok(&["access", "grant", "one", "cron *, read state"]);
+    cluster.run_ok(&["access", "grant", "one", "cron *, read state"]);
     let (started, output_text) = (cluster.path("begun"), cluster.path("said"));
     let first = |then: &str| format!("[ -e {0}$0 ] || {{ touch {0}$0; {then}; }}", started.display());
     let again = schedule_with(|schedule| schedule.retry.retry_on = Some(RetryOn::Any));
@@ -202,7 +204,7 @@ fn worker_that_loses_its_acl_rule_exits_and_another_takes_over() {
     let mut one = one.spawn().unwrap();
     let have_started = || ["begun-ends", "begun-hangs"].iter().all(|name| cluster.path(name).exists());
     wait_for("both commands", || have_started().then_some(()));
-    cluster.ok(&["access", "revoke", "one", "cron *"]);
+    cluster.run_ok(&["access", "revoke", "one", "cron *"]);
     fs::write(cluster.path("begun-to-end"), "").unwrap();
     assert_eq!(wait_for("the worker to exit", || one.try_wait().unwrap()).code(), Some(6));
     let output_text = fs::read_to_string(output_text).unwrap();
@@ -212,7 +214,7 @@ fn worker_that_loses_its_acl_rule_exits_and_another_takes_over() {
         "{output_text}"
     );
     let two = cluster.command(&run).spawn().unwrap();
-    let have_run = || text(&cluster, &["cron", "list"]).matches("done after 2 attempts").count() == 2;
+    let have_run = || run_text(&cluster, &["cron", "list"]).matches("done after 2 attempts").count() == 2;
     wait_for("the next worker to run both", || have_run().then_some(()));
     kill_and_wait(two);
 }
@@ -223,8 +225,9 @@ fn saturated_worker_is_reported_and_a_frozen_one_is_not_assumed_dead() {
     let output_text = cluster.path("said");
     let mut worker = cluster.command(&["cron", "run", "--allow-any", "--max-commands", "1", "--ttl", "1h"]);
     let worker = worker.stderr(File::create(&output_text).unwrap()).spawn().unwrap();
-    let wait_for_text =
-        |args: &[&str], words: &str| wait_for(words, || text(&cluster, args).contains(words).then_some(()));
+    let wait_for_text = |args: &[&str], words: &str| {
+        wait_for(words, || run_text(&cluster, args).contains(words).then_some(()));
+    };
     add_due_schedule(&cluster, "hangs", &["sleep", "600"], default_schedule());
     wait_for_text(&["cron", "list"], "running on ");
     add_due_schedule(
@@ -240,12 +243,12 @@ fn saturated_worker_is_reported_and_a_frozen_one_is_not_assumed_dead() {
             .unwrap()
             .contains("runs are waiting, but this worker is already running 1 command")
     );
-    cluster.ok(&["cron", "cancel", "hangs"]);
+    cluster.run_ok(&["cron", "cancel", "hangs"]);
     wait_for_text(&["cron", "history", "backup"], "  done  ");
 
     add_due_schedule(&cluster, "frozen", &["sleep", "600"], default_schedule());
     wait_for_text(&["cron", "history", "frozen"], "running on ");
-    send(&worker, Signal::STOP);
+    send_signal(&worker, Signal::STOP);
     let message = String::from_utf8(cluster.run(&["cron", "cancel", "frozen"]).stderr).unwrap();
     assert!(message.contains("is still alive") && message.contains("`sequor lease ttl "), "{message}");
     kill_and_wait(worker);
@@ -258,7 +261,7 @@ fn command_finishes_even_if_the_workers_stdout_is_blocked() {
     add_due_schedule(&cluster, "talks", &["seq", "1000000"], default_schedule());
     let worker = cluster.command(&["cron", "run", "--allow-any"]).stdout(stdout).spawn().unwrap();
     wait_for("its outcome", || {
-        text(&cluster, &["cron", "history", "talks"]).contains("  done  ").then_some(())
+        run_text(&cluster, &["cron", "history", "talks"]).contains("  done  ").then_some(())
     });
     kill_and_wait(worker);
 }
@@ -268,14 +271,15 @@ fn outage_dead_letters_only_a_few_records_and_one_process_retries_them() {
     const PAY: &str = r#"echo >> starts; while read -r line; do [ -e up ] || exit 9; line=${line#*:}; echo "{\"ack\":${line%%,*}}"; done"#;
     let cluster = Cluster::start();
     fs::write(cluster.path("orders"), "order\n".repeat(20)).unwrap();
-    cluster.ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
+    cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
     let member = |more: &[&str]| {
         let run = ["consumer", "run", "g", "--max-attempts", "1", "--max-consecutive-dead-letters", "3"];
         let mut member = cluster.command(&[&run[..], more, &["--", "sh", "-c", PAY]].concat());
         member.current_dir(cluster.path(""));
         member
     };
-    let dead_letters = || text(&cluster, &["consumer", "dead-letters", "g", "-o", "json"]).lines().count();
+    let dead_letters =
+        || run_text(&cluster, &["consumer", "dead-letters", "g", "-o", "json"]).lines().count();
     // The count of consecutive failures carries over to the next group member.
     for _ in 0..2 {
         let ended = member(&["--until-end"]).output().unwrap();
@@ -293,13 +297,13 @@ fn outage_dead_letters_only_a_few_records_and_one_process_retries_them() {
             .any(|line| line.contains("retrying in") && line.contains("Offset 3 was not made a dead letter"))
     );
     fs::write(cluster.path("up"), "").unwrap();
-    let is_caught_up = || text(&cluster, &["consumer", "lag", "g", "-o", "json"]).contains("\"lag\":0");
+    let is_caught_up = || run_text(&cluster, &["consumer", "lag", "g", "-o", "json"]).contains("\"lag\":0");
     wait_for("the group to resume by itself", || is_caught_up().then_some(()));
-    send(&waits, Signal::TERM);
+    send_signal(&waits, Signal::TERM);
     waits.wait().unwrap();
 
     fs::write(cluster.path("starts"), "").unwrap();
-    cluster.ok(&["consumer", "dead-letters", "g", "--retry"]);
+    cluster.run_ok(&["consumer", "dead-letters", "g", "--retry"]);
     assert!(member(&["--until-end"]).status().unwrap().success());
     assert_eq!(
         (dead_letters(), fs::read(cluster.path("starts")).unwrap().len()),
@@ -317,7 +321,7 @@ signal.pthread_sigmask(signal.SIG_BLOCK, kinds)
 print('read', input(), flush=True)
 while True:
     print(signal.sigwait(kinds).name, flush=True)";
-    if is_ignored(2) {
+    if is_signal_ignored(2) {
         return;
     }
     let cluster = Cluster::start();
@@ -335,23 +339,23 @@ while True:
     assert_eq!(output_text.next().unwrap().unwrap(), "read a line");
     for _ in 0..20 {
         // Suspend the lock holder, so that it finds both signals pending and handles them in any order.
-        send(&holder, Signal::STOP);
+        send_signal(&holder, Signal::STOP);
         keys.write_all(b"\x03").unwrap();
         assert_eq!(output_text.next().unwrap().unwrap(), "SIGINT");
         // Send SIGUSR1 as a marker: the lock holder forwards it, as it would forward a duplicate SIGINT.
-        send(&holder, Signal::USR1);
-        send(&holder, Signal::CONT);
+        send_signal(&holder, Signal::USR1);
+        send_signal(&holder, Signal::CONT);
         assert_eq!(output_text.next().unwrap().unwrap(), "SIGUSR1");
-        send(&holder, Signal::USR1);
+        send_signal(&holder, Signal::USR1);
         assert_eq!(output_text.next().unwrap().unwrap(), "SIGUSR1");
     }
-    send(&holder, Signal::INT);
+    send_signal(&holder, Signal::INT);
     assert_eq!(
         output_text.next().unwrap().unwrap(),
         "SIGINT",
         "a SIGINT that is not from the terminal is forwarded"
     );
-    send(&holder, Signal::TERM);
+    send_signal(&holder, Signal::TERM);
     assert_eq!(holder.wait().unwrap().code(), Some(143));
 }
 

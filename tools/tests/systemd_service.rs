@@ -11,7 +11,9 @@ use std::{
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, WAIT_TIMEOUT, free_listen, interrupt, is_ignored, sequor, wait_for};
+use crate::cluster::{
+    Cluster, WAIT_TIMEOUT, free_listen_addresses, interrupt_signal, is_signal_ignored, sequor, wait_for,
+};
 
 /// The shell command that starts a broker without a terminal, after any `ulimit` commands.
 const SERVE_COMMAND: &str =
@@ -21,19 +23,20 @@ const SERVE_COMMAND: &str =
 struct Service {
     dir: TempDir,
     broker: Child,
-    manager: UnixDatagram,
-    messages: Vec<String>,
+    notify_socket: UnixDatagram,
+    notifications: Vec<String>,
 }
 
 impl Service {
     fn start(brokers: usize, shell: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut init = sequor();
-        init.args(["certs", "init", "made", "--listen", &free_listen(brokers)]).current_dir(dir.path());
+        init.args(["certs", "init", "made", "--listen", &free_listen_addresses(brokers)])
+            .current_dir(dir.path());
         let init_output = init.args(["--brokers", &brokers.to_string()]).output().unwrap();
         assert!(init_output.status.success(), "{init_output:?}");
-        let manager = UnixDatagram::bind(dir.path().join("manager")).unwrap();
-        manager.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        let notify_socket = UnixDatagram::bind(dir.path().join("manager")).unwrap();
+        notify_socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let broker = Command::new("sh")
             .args(["-c", &format!("{shell}\n{SERVE_COMMAND}")])
             .current_dir(dir.path())
@@ -44,7 +47,7 @@ impl Service {
             .stderr(File::create(dir.path().join("log")).unwrap())
             .spawn()
             .unwrap();
-        Self { dir, broker, manager, messages: Vec::new() }
+        Self { dir, broker, notify_socket, notifications: Vec::new() }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -59,21 +62,21 @@ impl Service {
             assert!(
                 start.elapsed() < WAIT_TIMEOUT,
                 "{prefix} was not received: {:?}\n{}",
-                self.messages,
-                self.log()
+                self.notifications,
+                self.read_log()
             );
-            let bytes = self.manager.recv(&mut buffer).unwrap_or_else(|error| {
-                panic!("{prefix} was not received: {error}; {:?}\n{}", self.messages, self.log())
+            let bytes = self.notify_socket.recv(&mut buffer).unwrap_or_else(|error| {
+                panic!("{prefix} was not received: {error}; {:?}\n{}", self.notifications, self.read_log())
             });
             let message = String::from_utf8_lossy(&buffer[..bytes]).into_owned();
-            self.messages.push(message.clone());
+            self.notifications.push(message.clone());
             if message.starts_with(prefix) {
                 return message;
             }
         }
     }
 
-    fn log(&self) -> String {
+    fn read_log(&self) -> String {
         fs::read_to_string(self.path("log")).unwrap()
     }
 
@@ -98,7 +101,7 @@ impl Service {
 
     fn must_append(&self) {
         let appended = self.append("30s");
-        assert!(appended.status.success(), "{appended:?}\n{}", self.log());
+        assert!(appended.status.success(), "{appended:?}\n{}", self.read_log());
     }
 
     fn wait_for_exit(&mut self) -> ExitStatus {
@@ -121,9 +124,9 @@ fn service_manager_is_notified_of_ready_watchdog_and_stopping() {
     let appended = service.append("5s");
     assert!(appended.status.success(), "{appended:?}");
     assert!(
-        service.messages.iter().any(|messages| messages == "STATUS=leader, accepting writes"),
+        service.notifications.iter().any(|messages| messages == "STATUS=leader, accepting writes"),
         "{:?}",
-        service.messages
+        service.notifications
     );
     service.expect_notification("WATCHDOG=1");
     service.send(Signal::TERM);
@@ -143,7 +146,11 @@ fn log_that_cannot_grow_rejects_writes_with_the_reason_and_recovers() {
         messages.contains("it has reached its memory mapping limit; raise the limit (ulimit -v"),
         "{messages}"
     );
-    assert!(!service.messages.iter().any(|messages| messages.contains("READY=1")), "{:?}", service.messages);
+    assert!(
+        !service.notifications.iter().any(|messages| messages.contains("READY=1")),
+        "{:?}",
+        service.notifications
+    );
     let Rlimit { maximum, .. } = getrlimit(Resource::As);
     prlimit(Some(service.pid()), Resource::As, Rlimit { current: maximum, maximum }).unwrap();
     service.expect_notification("READY=1");
@@ -159,11 +166,13 @@ fn unrelated_signals_are_harmless() {
     }
     service.must_append();
     let reloaded = "the certificate files match the certificates in use";
-    if !is_ignored(1) {
-        wait_for("SIGHUP to trigger a certificate reload", || service.log().contains(reloaded).then_some(()));
+    if !is_signal_ignored(1) {
+        wait_for("SIGHUP to trigger a certificate reload", || {
+            service.read_log().contains(reloaded).then_some(())
+        });
     }
-    service.send(interrupt());
-    assert_eq!(service.wait_for_exit().code(), Some(0), "{}", service.log());
+    service.send(interrupt_signal());
+    assert_eq!(service.wait_for_exit().code(), Some(0), "{}", service.read_log());
 }
 
 #[test]
@@ -178,10 +187,10 @@ fn second_sigterm_exits_immediately() {
         cluster.launch(broker);
     }
     // The leader waits to transfer leadership, but both followers are stopped.
-    let leader = cluster.leader();
-    let mut stopping = cluster.take(leader);
+    let leader = cluster.wait_for_leader();
+    let mut stopping = cluster.take_process(leader);
     let others: Vec<Child> =
-        (0..3).filter(|broker| *broker != leader).map(|broker| cluster.take(broker)).collect();
+        (0..3).filter(|broker| *broker != leader).map(|broker| cluster.take_process(broker)).collect();
     others.iter().for_each(|other| kill_process(Pid::from_child(other), Signal::STOP).unwrap());
     let status = wait_for("the broker to exit", || {
         kill_process(Pid::from_child(&stopping), Signal::TERM).unwrap();
@@ -191,7 +200,7 @@ fn second_sigterm_exits_immediately() {
         other.kill().unwrap();
         other.wait().unwrap();
     }
-    assert_eq!(status.code(), Some(143), "{}", cluster.logs());
+    assert_eq!(status.code(), Some(143), "{}", cluster.broker_log_tails());
 }
 
 /// Runs a broker as PID 1 of a container, with an orphaned child process.
@@ -212,7 +221,7 @@ fn as_pid_1_the_broker_reaps_orphans_and_stops_on_sigterm() {
     let first: i32 = children(service.pid().as_raw_nonzero().get()).trim().parse().unwrap();
     wait_for("the orphan to be reaped", || children(first).is_empty().then_some(()));
     kill_process(Pid::from_raw(first).unwrap(), Signal::TERM).unwrap();
-    assert_eq!(service.wait_for_exit().code(), Some(0), "{}", service.log());
+    assert_eq!(service.wait_for_exit().code(), Some(0), "{}", service.read_log());
 }
 
 #[test]

@@ -59,28 +59,28 @@ impl Drop for Tmux {
 }
 
 /// Starts a cluster that has a schedule and a consumer group with no members.
-fn with_group_and_schedule() -> Cluster {
+fn start_with_group_and_schedule() -> Cluster {
     let cluster = Cluster::start();
-    cluster.ok(&["consumer", "run", "billing", "--until-end", "--", "cat"]);
-    cluster.ok(&["cron", "add", "report", "30 2 * * *", "--", "/bin/true"]);
+    cluster.run_ok(&["consumer", "run", "billing", "--until-end", "--", "cat"]);
+    cluster.run_ok(&["cron", "add", "report", "30 2 * * *", "--", "/bin/true"]);
     cluster
 }
 
 fn append(cluster: &Cluster, producer: &str, records: usize) {
     let file = cluster.path("lines");
     fs::write(&file, "line\n".repeat(records)).unwrap();
-    cluster.ok(&["append", "--producer", producer, file.to_str().unwrap()]);
+    cluster.run_ok(&["append", "--producer", producer, file.to_str().unwrap()]);
 }
 
 #[test]
 fn terminal_shows_a_killed_leader_and_a_lagging_group() {
-    let mut cluster = with_group_and_schedule();
+    let mut cluster = start_with_group_and_schedule();
     let (program, context) = (env!("CARGO_BIN_EXE_sequor"), cluster.path("made/context.toml"));
     let top = format!("'{program}' --context '{}' top", context.display());
     let line =
         format!("was=$(stty -g); {top}; echo code $?; [ $(stty -g) = $was ] && echo as before; read line");
     let Some(tmux) = Tmux::start(&cluster, &line) else { return };
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     let id = &(leader + 1).to_string();
     tmux.wait_for_line(&[id, "leader", env!("CARGO_PKG_VERSION")]);
     tmux.wait_for_line(&["billing", "0"]);
@@ -133,14 +133,14 @@ fn tail_prints_a_table_on_a_terminal_and_values_into_a_pipe() {
 
 #[test]
 fn without_a_terminal_top_prints_one_snapshot() {
-    let mut cluster = with_group_and_schedule();
+    let mut cluster = start_with_group_and_schedule();
     append(&cluster, "first", 3);
     let program = env!("CARGO_BIN_EXE_sequor");
     let context = cluster.path("made/context.toml");
     let in_lock = |words: &[&str]| {
         let top = [program, "--context", context.to_str().unwrap(), "top"];
         let lock = ["elect", "deploy", "a\u{1b}[2Jb", "--"];
-        String::from_utf8(cluster.ok(&[&lock[..], &top, words].concat())).unwrap()
+        String::from_utf8(cluster.run_ok(&[&lock[..], &top, words].concat())).unwrap()
     };
     let text = in_lock(&[]);
     assert!(text.contains("a\\u{1b}[2Jb") && !text.contains('\u{1b}'), "{text}");

@@ -2,21 +2,21 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, free_listen, sequor};
+use crate::cluster::{Cluster, free_listen_addresses, sequor};
 
 /// Runs a command whose words are separated by spaces. Returns its exit code, stdout and stderr.
 fn run(cluster: &Cluster, command: &str, input: &str) -> (i32, String, String) {
     cluster.run_with_input(&command.split(' ').collect::<Vec<_>>(), input.as_bytes())
 }
 
-fn ok(cluster: &Cluster, command: &str, input: &str) -> String {
+fn run_ok(cluster: &Cluster, command: &str, input: &str) -> String {
     let (code, stdout, stderr) = run(cluster, command, input);
     assert_eq!(code, 0, "{command}: {stderr}");
     stdout
 }
 
 /// Runs a command that must exit with `code`, and print `expected` on stderr. Returns its stderr.
-fn fails(cluster: &Cluster, (command, input): (&str, &str), code: i32, expected: &str) -> String {
+fn assert_fails(cluster: &Cluster, (command, input): (&str, &str), code: i32, expected: &str) -> String {
     let (found, _, stderr) = run(cluster, command, input);
     assert!(found == code && stderr.contains(expected), "{command}: exit code {found}: {stderr}");
     stderr
@@ -25,108 +25,146 @@ fn fails(cluster: &Cluster, (command, input): (&str, &str), code: i32, expected:
 #[test]
 fn commands_write_read_consume_and_manage_a_topic() {
     let cluster = Cluster::start();
-    ok(&cluster, "append", "no topic\n");
+    run_ok(&cluster, "append", "no topic\n");
     for _ in 0..2 {
-        ok(&cluster, "append --topic orders --producer import --verify", "a\nb\nc\n");
+        run_ok(&cluster, "append --topic orders --producer import --verify", "a\nb\nc\n");
     }
-    fails(&cluster, ("append --topic other --producer import", "a\nb\nc\nd\n"), 3, "has the topic orders");
-    fails(
+    assert_fails(
+        &cluster,
+        ("append --topic other --producer import", "a\nb\nc\nd\n"),
+        3,
+        "has the topic orders",
+    );
+    assert_fails(
         &cluster,
         ("append --topic other --producer import --missing", "a\nb\nc\n"),
         3,
         "nothing was written",
     );
-    fails(&cluster, ("append --topic orders --expect-offset 2", "d\n"), 3, "would get offset 3, not 2");
-    ok(&cluster, "append --topic orders --expect-offset 3", "d\n");
+    assert_fails(
+        &cluster,
+        ("append --topic orders --expect-offset 2", "d\n"),
+        3,
+        "would get offset 3, not 2",
+    );
+    run_ok(&cluster, "append --topic orders --expect-offset 3", "d\n");
     let script = "when\n end = 4 --topic orders\nthen\n append e --topic orders\n append f --topic audit\n";
-    assert!(ok(&cluster, "kv txn", script).contains("topic offsets 4, 0"));
-    fails(&cluster, ("kv txn", script), 3, "the end offset of the topic is now 5");
+    assert!(run_ok(&cluster, "kv txn", script).contains("topic offsets 4, 0"));
+    assert_fails(&cluster, ("kv txn", script), 3, "the end offset of the topic is now 5");
 
-    assert_eq!(ok(&cluster, "tail --topic orders --from 2", ""), "c\nd\ne\n");
-    assert_eq!(ok(&cluster, "tail --topic orders --since 1h -n 1", ""), "a\n");
-    let newest: Value = serde_json::from_str(&ok(&cluster, "tail --topic orders -1 -o json", "")).unwrap();
+    assert_eq!(run_ok(&cluster, "tail --topic orders --from 2", ""), "c\nd\ne\n");
+    assert_eq!(run_ok(&cluster, "tail --topic orders --since 1h -n 1", ""), "a\n");
+    let newest: Value =
+        serde_json::from_str(&run_ok(&cluster, "tail --topic orders -1 -o json", "")).unwrap();
     assert_eq!(
         ["offset", "topic", "log_offset"].map(|field| newest[field].clone()),
         [json!(4), json!("orders"), json!(5)]
     );
-    fails(&cluster, ("tail --topic missing", ""), 3, "does not exist");
-    fails(&cluster, ("consumer run typo --topic missing --until-end -- cat", ""), 3, "does not exist");
-    fails(&cluster, ("tail --topic a*", ""), 2, "invalid name");
+    assert_fails(&cluster, ("tail --topic missing", ""), 3, "does not exist");
+    assert_fails(&cluster, ("consumer run typo --topic missing --until-end -- cat", ""), 3, "does not exist");
+    assert_fails(&cluster, ("tail --topic a*", ""), 2, "invalid name");
 
     let bill =
         r#"sed -u 's/^{"offset":\([0-9]*\).*/{"ack":\1,"results":[{"topic":"invoices","value":"\1"}]}/'"#;
-    cluster.ok(&["consumer", "run", "billing", "--topic", "orders", "--until-end", "--", "sh", "-c", bill]);
-    assert_eq!(ok(&cluster, "tail --topic invoices", ""), "0\n1\n2\n3\n4\n");
-    fails(&cluster, ("consumer run billing --change-filter -- cat", ""), 3, "reads the topic orders");
+    cluster.run_ok(&[
+        "consumer",
+        "run",
+        "billing",
+        "--topic",
+        "orders",
+        "--until-end",
+        "--",
+        "sh",
+        "-c",
+        bill,
+    ]);
+    assert_eq!(run_ok(&cluster, "tail --topic invoices", ""), "0\n1\n2\n3\n4\n");
+    assert_fails(&cluster, ("consumer run billing --change-filter -- cat", ""), 3, "reads the topic orders");
 
-    assert_eq!(ok(&cluster, "topic trim orders --before 4", ""), "4\n");
-    fails(&cluster, ("tail --topic orders --from 3", ""), 3, "starts at offset 4");
-    fails(&cluster, ("topic create orders --retention 1d", ""), 3, "sequor topic alter");
-    fails(&cluster, ("topic alter orders --retention 1d", ""), 2, "--yes");
-    ok(&cluster, "topic alter orders --retention 1d --yes", "");
-    let listed: Value = serde_json::from_str(&ok(&cluster, "topic list ord -o json", "")).unwrap();
+    assert_eq!(run_ok(&cluster, "topic trim orders --before 4", ""), "4\n");
+    assert_fails(&cluster, ("tail --topic orders --from 3", ""), 3, "starts at offset 4");
+    assert_fails(&cluster, ("topic create orders --retention 1d", ""), 3, "sequor topic alter");
+    assert_fails(&cluster, ("topic alter orders --retention 1d", ""), 2, "--yes");
+    run_ok(&cluster, "topic alter orders --retention 1d --yes", "");
+    let listed: Value = serde_json::from_str(&run_ok(&cluster, "topic list ord -o json", "")).unwrap();
     assert_eq!([&listed["records"], &listed["retention_ms"]], [1, 86_400_000]);
-    let in_use = fails(&cluster, ("topic delete orders --yes", ""), 3, "group billing");
-    ok(&cluster, &format!("{} --yes", in_use.split('`').nth(1).unwrap().trim_start_matches("sequor ")), "");
-    ok(&cluster, "topic delete orders --yes", "");
-    fails(&cluster, ("topic describe orders", ""), 3, "does not exist");
+    let in_use = assert_fails(&cluster, ("topic delete orders --yes", ""), 3, "group billing");
+    run_ok(
+        &cluster,
+        &format!("{} --yes", in_use.split('`').nth(1).unwrap().trim_start_matches("sequor ")),
+        "",
+    );
+    run_ok(&cluster, "topic delete orders --yes", "");
+    assert_fails(&cluster, ("topic describe orders", ""), 3, "does not exist");
 }
 
 #[test]
 fn describe_top_and_check_report_a_trimmed_topic() {
     let cluster = Cluster::start();
-    ok(&cluster, "append --topic orders", "a\nb\nc\n");
+    run_ok(&cluster, "append --topic orders", "a\nb\nc\n");
     let ack = r#"sed -u 's/^{"offset":\([0-9]*\).*/{"ack":\1}/'"#;
-    cluster.ok(&["consumer", "run", "billing", "--topic", "orders", "--until-end", "--", "sh", "-c", ack]);
-    ok(&cluster, "append --topic orders", "d\ne\n");
-    ok(&cluster, "topic trim orders --before 4 --yes", "");
+    cluster.run_ok(&[
+        "consumer",
+        "run",
+        "billing",
+        "--topic",
+        "orders",
+        "--until-end",
+        "--",
+        "sh",
+        "-c",
+        ack,
+    ]);
+    run_ok(&cluster, "append --topic orders", "d\ne\n");
+    run_ok(&cluster, "topic trim orders --before 4 --yes", "");
 
-    let top = ok(&cluster, "top", "");
+    let top = run_ok(&cluster, "top", "");
     assert!(top.lines().any(|line| line.split_whitespace().take(3).eq(["orders", "1", "5"])), "{top}");
     let (_, findings, _) = run(&cluster, "check", "");
     assert!(findings.contains("the topic orders was trimmed before"), "{findings}");
 
-    let described = ok(&cluster, "topic describe orders", "");
+    let described = run_ok(&cluster, "topic describe orders", "");
     assert!(described.contains("never:") && described.contains("`sequor trim --before 5`"), "{described}");
-    ok(&cluster, "trim --before 5 --yes --no-wait", "");
-    let described: Value = serde_json::from_str(&ok(&cluster, "topic describe orders -o json", "")).unwrap();
+    run_ok(&cluster, "trim --before 5 --yes --no-wait", "");
+    let described: Value =
+        serde_json::from_str(&run_ok(&cluster, "topic describe orders -o json", "")).unwrap();
     assert_eq!(
         (&described["erasure"], &described["erasure_delayed_by"]),
         (&json!("scheduled"), &Value::Null)
     );
 
-    ok(&cluster, "topic create audit --retention forever", "");
-    ok(&cluster, "append --topic audit", &format!("{}\n", "x".repeat(10_000)).repeat(500));
-    assert!(ok(&cluster, "topic describe orders", "").contains("The topic audit keeps"));
+    run_ok(&cluster, "topic create audit --retention forever", "");
+    run_ok(&cluster, "append --topic audit", &format!("{}\n", "x".repeat(10_000)).repeat(500));
+    assert!(run_ok(&cluster, "topic describe orders", "").contains("The topic audit keeps"));
 }
 
 #[test]
 fn restore_to_an_earlier_offset_keeps_trimmed_records_removed() {
     let mut cluster = Cluster::start();
-    ok(&cluster, "topic create audit --retention forever", "");
+    run_ok(&cluster, "topic create audit --retention forever", "");
     for topic in ["audit", "secrets", "deleted", "secrets"] {
-        ok(&cluster, &format!("append --topic {topic}"), "1\n2\n");
+        run_ok(&cluster, &format!("append --topic {topic}"), "1\n2\n");
     }
-    ok(&cluster, "trim --before 3 --no-wait", "");
-    ok(&cluster, "topic delete deleted --yes", "");
+    run_ok(&cluster, "trim --before 3 --no-wait", "");
+    run_ok(&cluster, "topic delete deleted --yes", "");
     let backup = cluster.path("backup");
-    cluster.ok(&["backup", backup.to_str().unwrap()]);
+    cluster.run_ok(&["backup", backup.to_str().unwrap()]);
     cluster.kill_all();
     std::fs::rename(cluster.path("made"), cluster.path("old")).unwrap();
     let mut restore = sequor();
     restore
-        .args(["restore", "--until", "6", "--listen", &free_listen(3)])
+        .args(["restore", "--until", "6", "--listen", &free_listen_addresses(3)])
         .arg(backup)
         .arg(cluster.path("made"));
     assert!(restore.output().unwrap().status.success());
     (0..3).for_each(|broker| cluster.launch(broker));
-    cluster.leader();
+    cluster.wait_for_leader();
 
-    assert_eq!(ok(&cluster, "tail --from start", ""), "2\n1\n2\n");
-    assert_eq!(ok(&cluster, "tail --from start --topic secrets", ""), "2\n");
-    assert_eq!(ok(&cluster, "tail --from start --topic audit", ""), "1\n2\n");
+    assert_eq!(run_ok(&cluster, "tail --from start", ""), "2\n1\n2\n");
+    assert_eq!(run_ok(&cluster, "tail --from start --topic secrets", ""), "2\n");
+    assert_eq!(run_ok(&cluster, "tail --from start --topic audit", ""), "1\n2\n");
     assert_eq!(
-        ok(&cluster, "tail --from start --topic deleted", ""),
+        run_ok(&cluster, "tail --from start --topic deleted", ""),
         "1\n2\n",
         "its records were still in the log"
     );

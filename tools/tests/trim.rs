@@ -17,7 +17,7 @@ fn disk_space_is_free_when_the_command_exits() {
     let input = cluster.path("input");
     let line = "x".repeat(499_999) + "\n";
     fs::write(&input, line.repeat(80)).unwrap();
-    cluster.ok(&["append", "--producer", "p", input.to_str().unwrap()]);
+    cluster.run_ok(&["append", "--producer", "p", input.to_str().unwrap()]);
     cluster.wait_until_converged();
     let before = [1, 2, 3].map(|broker| log_bytes(&cluster, broker));
 

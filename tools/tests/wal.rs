@@ -22,10 +22,10 @@ use crate::{
         append_process::{AppendProcess, Input, assert_log_is},
         sequor, stderr_of,
     },
-    log_fixture::{ClusterFixture, LogBuilder, fingerprint, flip, segment},
+    log_fixture::{ClusterFixture, LogBuilder, fingerprint, flip_bit, segment_path},
 };
 
-fn wal(args: &[&str], directories: &[&Path]) -> Output {
+fn run_wal(args: &[&str], directories: &[&Path]) -> Output {
     sequor().arg("wal").args(args).args(directories).output().unwrap()
 }
 
@@ -36,7 +36,7 @@ fn stdout_of(output: &Output) -> String {
 /// Runs `wal verify` with JSON output. Asserts that it exits with `code` and changes nothing.
 fn verify(directories: &[&Path], code: i32) -> Value {
     let before: Vec<_> = directories.iter().map(|directory| fingerprint(directory)).collect();
-    let output = wal(&["verify", "-o", "json"], directories);
+    let output = run_wal(&["verify", "-o", "json"], directories);
     assert_eq!(output.status.code(), Some(code), "{}{}", stdout_of(&output), stderr_of(&output));
     let after: Vec<_> = directories.iter().map(|directory| fingerprint(directory)).collect();
     assert!(before == after, "verify changes nothing");
@@ -58,20 +58,20 @@ fn finding_locations(printed: &Value) -> Vec<(String, u64)> {
 
 /// Runs `wal dump` with JSON output, and asserts that it exits with `code`.
 fn dump_json(data: &Path, args: &[&str], code: i32) -> Vec<Value> {
-    let output = wal(&[&["dump", "-o", "json"], args].concat(), &[data]);
+    let output = run_wal(&[&["dump", "-o", "json"], args].concat(), &[data]);
     assert_eq!(output.status.code(), Some(code), "{}", stderr_of(&output));
     stdout_of(&output).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-fn of_type<'a>(lines: &'a [Value], kind: &str) -> Vec<&'a Value> {
+fn lines_of_type<'a>(lines: &'a [Value], kind: &str) -> Vec<&'a Value> {
     lines.iter().filter(|line| line["type"] == kind).collect()
 }
 
 /// Writes a log of a few segments that ends with a sync marker.
 fn write_sample_log(fixture: &ClusterFixture, broker: u64) {
-    let mut builder = fixture.write(broker);
-    builder.put(EntryKind::Normal, "");
-    builder.open();
+    let mut builder = fixture.log_builder(broker);
+    builder.write_entry(EntryKind::Normal, "");
+    builder.open_producer();
     for number in 0..30 {
         builder.append(&[&format!("{number} of broker"), &"long ".repeat(60)]);
     }
@@ -84,7 +84,7 @@ fn directories_of_a_real_cluster_are_valid_and_identical() {
     let mut cluster = Cluster::start();
     let lines: String = (0..3000).map(|number| format!("line {number}\n")).collect();
     let input = Input::new(lines.clone().into_bytes());
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     let mut append = AppendProcess::start(&cluster, "import/1", 20, &input);
     append.feed(2000);
     append.wait_for_offset(1000);
@@ -97,10 +97,10 @@ fn directories_of_a_real_cluster_are_valid_and_identical() {
     let data: Vec<_> = (1..=3).map(|id| cluster.path(&format!("made/broker-{id}"))).collect();
     let directories: Vec<_> = data.iter().map(PathBuf::as_path).collect();
 
-    let in_use = wal(&["verify"], &directories[..1]);
+    let in_use = run_wal(&["verify"], &directories[..1]);
     assert_eq!(in_use.status.code(), Some(3), "{}", stderr_of(&in_use));
     assert!(stderr_of(&in_use).contains("in use by another process"), "{}", stderr_of(&in_use));
-    assert_eq!(wal(&["dump"], &directories[..1]).status.code(), Some(3));
+    assert_eq!(run_wal(&["dump"], &directories[..1]).status.code(), Some(3));
     assert_log_is(&cluster, lines.as_bytes());
 
     cluster.kill_all();
@@ -120,7 +120,7 @@ fn directories_of_a_real_cluster_are_valid_and_identical() {
     let (all, two) = (common["committed_in_all"].as_u64(), common["committed_in_two"].as_u64());
     assert!(all > Some(0) && two >= all, "{common}");
 
-    let table = wal(&["verify"], &directories);
+    let table = run_wal(&["verify"], &directories);
     assert_eq!(table.status.code(), Some(0));
     for word in ["unproven tail", "broker-3", "no corruption", "the committed entries are identical"] {
         assert!(stdout_of(&table).contains(word), "{word} is not in {}", stdout_of(&table));
@@ -137,9 +137,9 @@ fn directories_of_a_real_cluster_are_valid_and_identical() {
 fn flipped_bit_in_any_synced_block_is_found_and_stops_the_broker() {
     let fixture = ClusterFixture::new(1);
     write_sample_log(&fixture, 1);
-    let data = fixture.data(1);
+    let data = fixture.data_dir(1);
     let lines = dump_json(&data, &[], 0);
-    let blocks = of_type(&lines, "block");
+    let blocks = lines_of_type(&lines, "block");
     let proven = &blocks[..blocks.len() - 1];
     assert!(
         proven.len() > 30 && blocks.last().unwrap()["entries"] == 0,
@@ -156,27 +156,27 @@ fn flipped_bit_in_any_synced_block_is_found_and_stops_the_broker() {
         let number = |field: &str| block[field].as_u64().unwrap();
         let file = block["file"].as_str().unwrap();
         let (byte, bit) = (number("offset") + below(number("bytes")), below(8) as u8);
-        flip(&data.join(file), byte, bit);
+        flip_bit(&data.join(file), byte, bit);
         let what = format!("bit {bit} of byte {byte} of {file}, seed {seed}");
         let printed = verify(&[&data], 1);
         assert_eq!(finding_locations(&printed), [(file.to_owned(), number("offset"))], "{what}");
         let good = dump_json(&data, &[], 1);
-        assert_eq!(of_type(&good, "fault").len(), 1, "{what}");
-        assert_eq!(of_type(&good, "block").len(), blocks.len() - 1, "{what}: all others are shown");
-        flip(&data.join(file), byte, bit);
+        assert_eq!(lines_of_type(&good, "fault").len(), 1, "{what}");
+        assert_eq!(lines_of_type(&good, "block").len(), blocks.len() - 1, "{what}: all others are shown");
+        flip_bit(&data.join(file), byte, bit);
     }
     verify(&[&data], 0);
 
     let block = proven[below(proven.len() as u64) as usize];
     let (file, offset) = (block["file"].as_str().unwrap(), block["offset"].as_u64().unwrap());
-    flip(&data.join(file), offset + 70, 3);
+    flip_bit(&data.join(file), offset + 70, 3);
     let config = fixture.path("made/broker-1.toml");
     let served =
         sequor().args(["serve", "--set", "listen=127.0.0.1:0", "--config"]).arg(config).output().unwrap();
     assert_eq!(served.status.code(), Some(1), "{}", stderr_of(&served));
     let words = format!("{file} is corrupt at byte {offset}");
     assert!(stderr_of(&served).contains(&words), "{words} is not in {}", stderr_of(&served));
-    let table = wal(&["verify"], &[&data]);
+    let table = run_wal(&["verify"], &[&data]);
     assert!(
         stdout_of(&table).contains(&format!("{file} at byte {offset}\n  expected ")),
         "{}",
@@ -188,47 +188,49 @@ fn flipped_bit_in_any_synced_block_is_found_and_stops_the_broker() {
 #[test]
 fn findings_are_listed_up_to_the_limit_and_the_rest_are_counted() {
     let fixture = ClusterFixture::new(1);
-    let mut builder = fixture.write(1);
+    let mut builder = fixture.log_builder(1);
     for _ in 0..500 {
-        builder.put(EntryKind::Normal, "");
+        builder.write_entry(EntryKind::Normal, "");
     }
     builder.write_sync_marker();
     builder.save();
-    let data = fixture.data(1);
+    let data = fixture.data_dir(1);
     let lines = dump_json(&data, &[], 0);
     // Pick every second block, so that no two are adjacent.
-    let chosen: Vec<_> =
-        of_type(&lines, "block").into_iter().filter(|b| b["offset"].as_u64().unwrap() % 1024 == 0).collect();
+    let chosen: Vec<_> = lines_of_type(&lines, "block")
+        .into_iter()
+        .filter(|b| b["offset"].as_u64().unwrap() % 1024 == 0)
+        .collect();
     assert!(chosen.len() > 150);
     for block in &chosen[..150] {
-        flip(&data.join(block["file"].as_str().unwrap()), block["offset"].as_u64().unwrap() + 20, 1);
+        flip_bit(&data.join(block["file"].as_str().unwrap()), block["offset"].as_u64().unwrap() + 20, 1);
     }
-    flip(&data.join("identity"), 20, 0);
-    flip(&data.join("vote"), 20, 0);
+    flip_bit(&data.join("identity"), 20, 0);
+    flip_bit(&data.join("vote"), 20, 0);
     let printed = verify(&[&data], 1);
     let listed = finding_locations(&printed);
     assert_eq!((listed.len(), &printed["directories"][0]["corruption_count"]), (100, &152.into()));
     let files: Vec<_> = listed.iter().map(|(file, _)| file.as_str()).take(3).collect();
     assert_eq!(files, ["identity", "vote", "segment-00000000000000000001"]);
-    assert!(stdout_of(&wal(&["verify"], &[&data])).contains("and 52 more"));
+    assert!(stdout_of(&run_wal(&["verify"], &[&data])).contains("and 52 more"));
 }
 
 #[test]
 fn torn_write_is_reported_but_is_not_corruption() {
     let fixture = ClusterFixture::new(1);
-    let mut builder = fixture.write(1);
-    builder.put(EntryKind::Normal, "");
-    builder.open();
+    let mut builder = fixture.log_builder(1);
+    builder.write_entry(EntryKind::Normal, "");
+    builder.open_producer();
     builder.append(&["a", "b"]);
     builder.save();
-    let data = fixture.data(1);
+    let data = fixture.data_dir(1);
     let printed = &verify(&[&data], 0)["directories"][0];
     assert_eq!((&printed["unproven"]["first_index"], &printed["torn"]), (&3.into(), &Value::Null));
 
     // Write only the start of a block, as if the power had failed in the middle of the write.
     let lines = dump_json(&data, &[], 0);
-    let end = of_type(&lines, "block").last().unwrap()["offset"].as_u64().unwrap() + 512;
-    let file = OpenOptions::new().read(true).write(true).open(segment(&data, 1)).unwrap();
+    let end = lines_of_type(&lines, "block").last().unwrap()["offset"].as_u64().unwrap() + 512;
+    let file = OpenOptions::new().read(true).write(true).open(segment_path(&data, 1)).unwrap();
     let mut block = [0; 512];
     file.read_exact_at(&mut block, 512).unwrap();
     file.write_all_at(&block, end).unwrap();
@@ -236,13 +238,13 @@ fn torn_write_is_reported_but_is_not_corruption() {
     let printed = &verify(&[&data], 0)["directories"][0];
     assert_eq!(printed["torn"]["offset"], end, "{printed}");
     assert_eq!((&printed["entries"], &printed["records"]), (&3.into(), &2.into()));
-    assert!(stdout_of(&wal(&["verify"], &[&data])).contains("entry 3, a torn write"));
+    assert!(stdout_of(&run_wal(&["verify"], &[&data])).contains("entry 3, a torn write"));
     let faults = dump_json(&data, &[], 0);
-    assert_eq!(of_type(&faults, "fault")[0]["offset"], end);
+    assert_eq!(lines_of_type(&faults, "fault")[0]["offset"], end);
 
-    let mut builder = fixture.write(1);
+    let mut builder = fixture.log_builder(1);
     builder.term = 2;
-    builder.put(EntryKind::Normal, "");
+    builder.write_entry(EntryKind::Normal, "");
     builder.save();
     let printed = &verify(&[&data], 0)["directories"][0];
     assert_eq!(
@@ -251,8 +253,8 @@ fn torn_write_is_reported_but_is_not_corruption() {
         "the next segment hides it"
     );
     let lines = dump_json(&data, &[], 0);
-    assert_eq!(of_type(&lines, "fault")[0]["hidden"], true);
-    assert_eq!(of_type(&lines, "block").last().unwrap()["reason"], "cut");
+    assert_eq!(lines_of_type(&lines, "fault")[0]["hidden"], true);
+    assert_eq!(lines_of_type(&lines, "block").last().unwrap()["reason"], "cut");
 }
 
 /// Returns an entry with valid checksums and a valid chain, but an invalid batch.
@@ -261,7 +263,7 @@ fn entry_with_invalid_batch(builder: &mut LogBuilder, corrupt_batch: impl Fn(&mu
     let mut batch = BytesMut::from(&written.op.batch.bytes()[..]);
     corrupt_batch(&mut batch);
     written.op.batch = Batch::parse_trusted(batch.freeze()).unwrap();
-    builder.data(&[EntryEffect::Append(written)])
+    builder.encode_entry(&[EntryEffect::Append(written)])
 }
 
 #[test]
@@ -284,12 +286,12 @@ fn entry_that_a_broker_cannot_apply_is_found() {
         ("a log time that falls", 0, "log time of at least 2 ms", |w| {
             let written = w.append_effect(&["a"]);
             let envelope =
-                sequor_state::entry_effects::EntryDataHeader { level: 1, log_time_ms: 1, wall_ms: 0 };
+                sequor_state::entry_effects::EntryDataHeader { feature_level: 1, log_time_ms: 1, wall_ms: 0 };
             sequor_state::entry_effects::encode(envelope, &[EntryEffect::Append(written)])
         }),
         ("an offset that leaves a gap", 24, "a batch at offset 1", |w| {
             let written = w.append_effect(&["a"]);
-            w.data(&[EntryEffect::Append(LoggedOp { assignment: Offset(7).into(), ..written })])
+            w.encode_entry(&[EntryEffect::Append(LoggedOp { assignment: Offset(7).into(), ..written })])
         }),
         ("a digest of other records", 24, "records with digest", |w| {
             entry_with_invalid_batch(w, |batch| {
@@ -301,14 +303,14 @@ fn entry_that_a_broker_cannot_apply_is_found() {
     ];
     for (what, at, expected, make) in cases {
         let fixture = ClusterFixture::new(1);
-        let mut builder = fixture.write(1);
-        builder.open();
+        let mut builder = fixture.log_builder(1);
+        builder.open_producer();
         builder.append(&["before"]);
         let data = make(&mut builder);
-        builder.put(EntryKind::Normal, data);
+        builder.write_entry(EntryKind::Normal, data);
         builder.write_sync_marker();
         builder.save();
-        let printed = verify(&[&fixture.data(1)], 1);
+        let printed = verify(&[&fixture.data_dir(1)], 1);
         let offset = offset_of_batch - 24 - 24 + 1024 + at;
         assert_eq!(
             finding_locations(&printed),
@@ -317,9 +319,9 @@ fn entry_that_a_broker_cannot_apply_is_found() {
         );
         let found = printed["directories"][0]["corruptions"][0]["expected"].as_str().unwrap();
         assert!(found.contains(expected), "{what}: {found}");
-        let lines = dump_json(&fixture.data(1), &[], 0);
+        let lines = dump_json(&fixture.data_dir(1), &[], 0);
         assert_eq!(
-            of_type(&lines, "entry").len(),
+            lines_of_type(&lines, "entry").len(),
             3,
             "{what}: the log itself is valid, and is dumped completely"
         );
@@ -338,29 +340,29 @@ fn crc32(a: &[u8], b: &[u8]) -> [u8; 4] {
 fn first_index_at_which_logs_differ_is_reported() {
     let fixture = ClusterFixture::new(3);
     for broker in 1..=3 {
-        let mut builder = fixture.write(broker);
-        builder.put(EntryKind::Normal, "");
-        builder.open();
+        let mut builder = fixture.log_builder(broker);
+        builder.write_entry(EntryKind::Normal, "");
+        builder.open_producer();
         builder.append(&["same", "same"]);
         builder.append(&[if broker == 2 { "other" } else { "right" }]);
         builder.append(&["same"]);
         builder.write_sync_marker();
         builder.save();
     }
-    let data: Vec<_> = (1..=3).map(|broker| fixture.data(broker)).collect();
+    let data: Vec<_> = (1..=3).map(|broker| fixture.data_dir(broker)).collect();
     let directories: Vec<_> = data.iter().map(PathBuf::as_path).collect();
     let printed = verify(&directories, 1);
     assert_eq!(printed["comparison"]["first_difference"], 4, "{printed}");
     let chains: Vec<_> = (0..3).map(|at| &printed["comparison"]["entries"][at]["chain"]).collect();
     assert!(chains[0] == chains[2] && chains[0] != chains[1], "{printed}");
-    let table = wal(&["verify"], &directories);
+    let table = run_wal(&["verify"], &directories);
     assert!(stderr_of(&table).contains("the logs differ at index 4"), "{}", stderr_of(&table));
     assert_eq!(stdout_of(&table).matches("bytes of data").count(), 3, "{}", stdout_of(&table));
     assert_eq!(verify(&[&data[0], &data[2]], 0)["comparison"]["committed_in_two"], 5);
 
     let others = ClusterFixture::new(1);
     write_sample_log(&others, 1);
-    let foreign = verify(&[&data[0], &others.data(1)], 1);
+    let foreign = verify(&[&data[0], &others.data_dir(1)], 1);
     assert_eq!(foreign["comparison"]["differs_in"], "cluster");
 }
 
@@ -368,8 +370,8 @@ fn first_index_at_which_logs_differ_is_reported() {
 fn uncommitted_entries_may_differ() {
     let fixture = ClusterFixture::new(3);
     for broker in 1..=3 {
-        let mut builder = fixture.write(broker);
-        builder.open();
+        let mut builder = fixture.log_builder(broker);
+        builder.open_producer();
         builder.append(&["same"]);
         builder.write_sync_marker();
         // Broker 3 has an entry from a leader that was deposed before it could commit the entry.
@@ -379,7 +381,7 @@ fn uncommitted_entries_may_differ() {
         }
         builder.save();
     }
-    let data: Vec<_> = (1..=3).map(|broker| fixture.data(broker)).collect();
+    let data: Vec<_> = (1..=3).map(|broker| fixture.data_dir(broker)).collect();
     let directories: Vec<_> = data.iter().map(PathBuf::as_path).collect();
     let common = &verify(&directories, 0)["comparison"];
     assert_eq!(
@@ -392,16 +394,16 @@ fn uncommitted_entries_may_differ() {
 #[test]
 fn dump_prints_effects_and_omits_payloads_unless_requested() {
     let fixture = ClusterFixture::new(1);
-    let mut builder = fixture.write(1);
-    builder.put(EntryKind::Normal, "");
-    builder.open();
+    let mut builder = fixture.log_builder(1);
+    builder.write_entry(EntryKind::Normal, "");
+    builder.open_producer();
     builder.append(&["first value", "second value"]);
     let op = ChangeMemberRequest { member: BrokerId(1), change: MemberChange::Promote };
-    let promoted = builder.data(&[EntryEffect::ChangeMember(LoggedOp { op, assignment: () })]);
-    builder.put(EntryKind::ConfChange, promoted);
+    let promoted = builder.encode_entry(&[EntryEffect::ChangeMember(LoggedOp { op, assignment: () })]);
+    builder.write_entry(EntryKind::ConfChange, promoted);
     builder.save();
-    let data = fixture.data(1);
-    let text = stdout_of(&wal(&["dump"], &[&data]));
+    let data = fixture.data_dir(1);
+    let text = stdout_of(&run_wal(&["dump"], &[&data]));
     for part in [
         "block segment-00000000000000000001 offset=512 ",
         "reason=first entries=1 first_index=1 durable=0 commit=0 crc=0x",
@@ -415,9 +417,9 @@ fn dump_prints_effects_and_omits_payloads_unless_requested() {
         assert!(text.contains(part), "{part} is not in {text}");
     }
     for args in [&["dump"][..], &["dump", "-o", "json"]] {
-        let without = stdout_of(&wal(args, &[&data]));
+        let without = stdout_of(&run_wal(args, &[&data]));
         assert!(!without.contains("value") && !without.contains("key"), "{without}");
-        let with = stdout_of(&wal(&[args, &["--values"]].concat(), &[&data]));
+        let with = stdout_of(&run_wal(&[args, &["--values"]].concat(), &[&data]));
         assert!(with.contains("second value") && with.contains("key of first value"), "{with}");
     }
     let record = &dump_json(&data, &["--values"], 0)[5]["effects"][0]["content"][1];
@@ -429,10 +431,10 @@ fn dump_prints_effects_and_omits_payloads_unless_requested() {
 fn dump_starts_and_ends_at_the_requested_indexes() {
     let fixture = ClusterFixture::new(1);
     write_sample_log(&fixture, 1);
-    let data = fixture.data(1);
+    let data = fixture.data_dir(1);
     let indexes = |args: &[&str]| -> Vec<u64> {
         let lines = dump_json(&data, args, 0);
-        of_type(&lines, "entry").iter().map(|entry| entry["index"].as_u64().unwrap()).collect()
+        lines_of_type(&lines, "entry").iter().map(|entry| entry["index"].as_u64().unwrap()).collect()
     };
     assert_eq!(indexes(&[]), (1..=32).collect::<Vec<_>>());
     assert_eq!(indexes(&["--from", "30"]), [30, 31, 32]);
@@ -446,11 +448,11 @@ fn dump_starts_and_ends_at_the_requested_indexes() {
 #[test]
 fn compressed_batches_are_decompressed_and_verified() {
     let fixture = ClusterFixture::new(1);
-    let mut builder = fixture.write(1);
-    builder.open();
+    let mut builder = fixture.log_builder(1);
+    builder.open_producer();
     let valid = builder.compressed_append(&["a".repeat(500), "b".repeat(500)]);
-    let data = builder.data(&[EntryEffect::Append(valid.clone())]);
-    builder.put(EntryKind::Normal, data);
+    let data = builder.encode_entry(&[EntryEffect::Append(valid.clone())]);
+    builder.write_entry(EntryKind::Normal, data);
     // A batch whose compressed bytes are garbage, but whose checksum is valid.
     let mut bytes = valid.op.batch.bytes().to_vec();
     let end = bytes.len();
@@ -458,22 +460,22 @@ fn compressed_batches_are_decompressed_and_verified() {
     let garbage = Batch::parse_trusted(bytes.into()).unwrap().with_epoch(Epoch(1));
     builder.write_sync_marker();
     builder.save();
-    let printed = verify(&[&fixture.data(1)], 0);
+    let printed = verify(&[&fixture.data_dir(1)], 0);
     let totals = &printed["directories"][0];
     assert_eq!((&totals["batches"], &totals["records"]), (&1.into(), &2.into()));
 
     let fixture = ClusterFixture::new(1);
-    let mut builder = fixture.write(1);
-    builder.open();
-    let data = builder.data(&[EntryEffect::Append(valid.clone())]);
-    builder.put(EntryKind::Normal, data);
+    let mut builder = fixture.log_builder(1);
+    builder.open_producer();
+    let data = builder.encode_entry(&[EntryEffect::Append(valid.clone())]);
+    builder.write_entry(EntryKind::Normal, data);
     let op = AppendOp { batch: garbage, ..valid.op };
     let bad = LoggedOp { op, assignment: Offset(2).into() };
-    let data = builder.data(&[EntryEffect::Append(bad)]);
-    builder.put(EntryKind::Normal, data);
+    let data = builder.encode_entry(&[EntryEffect::Append(bad)]);
+    builder.write_entry(EntryKind::Normal, data);
     builder.write_sync_marker();
     builder.save();
-    let printed = verify(&[&fixture.data(1)], 1);
+    let printed = verify(&[&fixture.data_dir(1)], 1);
     assert_eq!(finding_locations(&printed).len(), 1, "{printed}");
     let finding = &printed["directories"][0]["corruptions"][0];
     let expected = finding["expected"].as_str().unwrap();
@@ -486,15 +488,15 @@ fn compressed_batches_are_decompressed_and_verified() {
 #[test]
 fn tail_stops_at_a_batch_with_a_wrong_checksum() {
     let fixture = ClusterFixture::single_broker();
-    let mut builder = fixture.write(1);
-    builder.open();
+    let mut builder = fixture.log_builder(1);
+    builder.open_producer();
     builder.append(&["one", "two"]);
     let mut corrupt = builder.append_effect(&["three"]);
     let mut bytes = corrupt.op.batch.bytes().to_vec();
     *bytes.last_mut().unwrap() ^= 1;
     corrupt.op.batch = Batch::parse_trusted(bytes.into()).unwrap();
-    let data = builder.data(&[EntryEffect::Append(corrupt)]);
-    builder.put(EntryKind::Normal, data);
+    let data = builder.encode_entry(&[EntryEffect::Append(corrupt)]);
+    builder.write_entry(EntryKind::Normal, data);
     builder.append(&["four"]);
     builder.write_sync_marker();
     builder.save();
@@ -518,7 +520,7 @@ fn tail_stops_at_a_batch_with_a_wrong_checksum() {
 #[test]
 fn dump_exits_quietly_when_its_stdout_is_closed() {
     let fixture = ClusterFixture::new(1);
-    let mut builder = fixture.write(1);
+    let mut builder = fixture.log_builder(1);
     for _ in 0..8000 {
         let index = builder.log.last_index() + 1;
         let (term, kind, data) = (1, EntryKind::Normal, Bytes::new());
@@ -528,7 +530,7 @@ fn dump_exits_quietly_when_its_stdout_is_closed() {
     builder.save();
     let mut dump = sequor()
         .args(["wal", "dump"])
-        .arg(fixture.data(1))
+        .arg(fixture.data_dir(1))
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -544,13 +546,13 @@ fn dump_exits_quietly_when_its_stdout_is_closed() {
 fn path_that_is_not_a_data_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     for command in ["verify", "dump"] {
-        let output = wal(&[command], &[dir.path()]);
+        let output = run_wal(&[command], &[dir.path()]);
         assert_eq!(output.status.code(), Some(1));
         assert!(stderr_of(&output).contains("this is not a data directory"), "{}", stderr_of(&output));
-        let output = wal(&[command], &[&dir.path().join("nothing")]);
+        let output = run_wal(&[command], &[&dir.path().join("nothing")]);
         assert_eq!(output.status.code(), Some(1));
         assert!(stderr_of(&output).contains("there is no data directory at"), "{}", stderr_of(&output));
-        assert_eq!(wal(&[command], &[]).status.code(), Some(2));
+        assert_eq!(run_wal(&[command], &[]).status.code(), Some(2));
     }
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }
@@ -559,14 +561,14 @@ fn path_that_is_not_a_data_directory_is_rejected() {
 fn metadata_files_of_a_broker_are_verified() {
     let fixture = ClusterFixture::new(1);
     write_sample_log(&fixture, 1);
-    let data = fixture.data(1);
+    let data = fixture.data_dir(1);
     let genesis = format!("checkpoint-{:020}", 0);
     for (file, byte) in [("identity", 20), (genesis.as_str(), 40), ("vote", 4096 + 18)] {
-        flip(&data.join(file), byte, 2);
+        flip_bit(&data.join(file), byte, 2);
         let printed = verify(&[&data], 1);
         assert_eq!(finding_locations(&printed).len(), 1, "{printed}");
         assert_eq!(finding_locations(&printed)[0].0, file);
-        flip(&data.join(file), byte, 2);
+        flip_bit(&data.join(file), byte, 2);
     }
     fs::File::create(data.join("pins")).unwrap().write_all(b"no pins").unwrap();
     assert_eq!(finding_locations(&verify(&[&data], 1)), [("pins".to_owned(), 0)]);
@@ -580,14 +582,14 @@ fn metadata_files_of_a_broker_are_verified() {
 #[test]
 fn intact_checkpoint_whose_state_does_not_load_is_a_finding() {
     let fixture = ClusterFixture::new(1);
-    let builder = fixture.write(1);
+    let builder = fixture.log_builder(1);
     let genesis =
         CoreStartupState::from_checkpoint(&Checkpoint::load(&builder.disk, 0).unwrap().unwrap()).unwrap();
-    let mut checkpoint = Checkpoint { index: 1, ..genesis.checkpoint() };
+    let mut checkpoint = Checkpoint { index: 1, ..genesis.to_checkpoint() };
     checkpoint.sections.retain(|section| section.id != 7);
     checkpoint.save(&builder.disk, &IoPriority::high()).unwrap();
     builder.save();
-    let printed = verify(&[&fixture.data(1)], 1);
+    let printed = verify(&[&fixture.data_dir(1)], 1);
     let damage = printed["directories"][0]["corruptions"].as_array().unwrap();
     assert!(damage.iter().any(|finding| finding["expected"] == "a state that loads"), "{printed}");
 }
@@ -595,11 +597,11 @@ fn intact_checkpoint_whose_state_does_not_load_is_a_finding() {
 #[test]
 fn entry_that_is_inconsistent_with_the_state_is_a_finding() {
     let fixture = ClusterFixture::new(1);
-    let mut builder = fixture.write(1);
+    let mut builder = fixture.log_builder(1);
     builder.append(&["of a producer that was never opened"]);
     builder.write_sync_marker();
     builder.save();
-    let printed = verify(&[&fixture.data(1)], 1);
+    let printed = verify(&[&fixture.data_dir(1)], 1);
     assert!(
         printed["directories"][0]["corruptions"][0]["found"].as_str().unwrap().contains("Append"),
         "{printed}"
@@ -610,20 +612,20 @@ fn entry_that_is_inconsistent_with_the_state_is_a_finding() {
 fn corrupt_log_is_repaired_from_an_old_copy() {
     let fixture = ClusterFixture::new(1);
     write_sample_log(&fixture, 1);
-    let (data, copy) = (fixture.data(1), fixture.data(1).with_file_name("copy"));
+    let (data, copy) = (fixture.data_dir(1), fixture.data_dir(1).with_file_name("copy"));
     fs::create_dir(&copy).unwrap();
     for file in fs::read_dir(&data).unwrap().map(|file| file.unwrap()) {
         fs::copy(file.path(), copy.join(file.file_name())).unwrap();
     }
     let before = dump_json(&data, &[], 0);
-    let block = of_type(&before, "block")[0]["offset"].as_u64().unwrap();
+    let block = lines_of_type(&before, "block")[0]["offset"].as_u64().unwrap();
     let repair = || {
         let command = ["repair".as_ref(), data.as_os_str(), "--from".as_ref(), copy.as_os_str()];
         sequor().arg("wal").args(command).output().unwrap()
     };
     assert_eq!(stdout_of(&repair()), "no segment of the log is corrupt\n");
 
-    flip(&segment(&data, 1), block + 20, 1);
+    flip_bit(&segment_path(&data, 1), block + 20, 1);
     assert_ne!(finding_locations(&verify(&[&data], 1)), []);
     let repaired = repair();
     assert!(repaired.status.success(), "{}", stderr_of(&repaired));
@@ -631,8 +633,8 @@ fn corrupt_log_is_repaired_from_an_old_copy() {
     verify(&[&data, &copy], 0);
 
     // Corrupt the same block in the copy too.
-    flip(&segment(&copy, 1), block + 80, 1);
-    fs::copy(segment(&copy, 1), segment(&data, 1)).unwrap();
+    flip_bit(&segment_path(&copy, 1), block + 80, 1);
+    fs::copy(segment_path(&copy, 1), segment_path(&data, 1)).unwrap();
     let rejected = repair();
     assert_eq!(rejected.status.code(), Some(1));
     assert!(

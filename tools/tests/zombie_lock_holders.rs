@@ -43,7 +43,7 @@ SQL
 /// A `sequor lock` and its command, in their own process group.
 #[derive(Debug)]
 struct Holder {
-    lock: Child,
+    lock_process: Child,
     command: Pid,
     input: Option<ChildStdin>,
     output: Lines<BufReader<ChildStdout>>,
@@ -53,30 +53,35 @@ impl Holder {
     /// Starts a holder, and waits until it has the lock.
     fn start(cluster: &Cluster, name: &str, script: &str, databases: &Path) -> Self {
         let fence = format!("work/{name}");
-        let lock = ["lock", name, "--ttl", "2s", "--fence", &fence, "--", "sh", "-c", script];
-        let mut command = cluster.command(&lock);
+        let lock_process = ["lock", name, "--ttl", "2s", "--fence", &fence, "--", "sh", "-c", script];
+        let mut command = cluster.command(&lock_process);
         command.args([env!("CARGO_BIN_EXE_sequor"), name]).arg(databases).process_group(0);
-        let mut lock =
+        let mut lock_process =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let mut output = BufReader::new(lock.stdout.take().unwrap()).lines();
+        let mut output = BufReader::new(lock_process.stdout.take().unwrap()).lines();
         let command = output.next().and_then(|pid| Pid::from_raw(pid.ok()?.parse().ok()?));
-        Self { command: command.expect("the command has started"), input: lock.stdin.take(), lock, output }
+        Self {
+            command: command.expect("the command has started"),
+            input: lock_process.stdin.take(),
+            lock_process,
+            output,
+        }
     }
 
     fn freeze(&self) {
-        locks::freeze(&self.lock);
-        kill_process_group(Pid::from_child(&self.lock), Signal::STOP).unwrap();
+        locks::freeze(&self.lock_process);
+        kill_process_group(Pid::from_child(&self.lock_process), Signal::STOP).unwrap();
     }
 
     /// Resumes only the command, which is unaware that the lock is lost. `sequor lock` stays frozen, because it would
     /// terminate the command.
-    fn wake_command(&self) {
+    fn unfreeze_command(&self) {
         kill_process(self.command, Signal::CONT).unwrap();
     }
 
-    fn wake(&self) {
-        locks::wake(&self.lock);
-        kill_process_group(Pid::from_child(&self.lock), Signal::CONT).unwrap();
+    fn unfreeze(&self) {
+        locks::unfreeze(&self.lock_process);
+        kill_process_group(Pid::from_child(&self.lock_process), Signal::CONT).unwrap();
     }
 
     /// Makes the holder write to all `targets` targets. Returns the result for each.
@@ -89,16 +94,16 @@ impl Holder {
     fn wait(&mut self) -> (Option<i32>, String) {
         drop(self.input.take());
         let mut last = String::new();
-        self.lock.stderr.take().unwrap().read_to_string(&mut last).unwrap();
-        (self.lock.wait().unwrap().code(), last)
+        self.lock_process.stderr.take().unwrap().read_to_string(&mut last).unwrap();
+        (self.lock_process.wait().unwrap().code(), last)
     }
 }
 
 impl Drop for Holder {
     fn drop(&mut self) {
         // The holder's command exits with it.
-        let _ended = self.lock.kill();
-        let _ = self.lock.wait();
+        let _ended = self.lock_process.kill();
+        let _ = self.lock_process.wait();
     }
 }
 
@@ -148,14 +153,14 @@ fn no_write_of_a_hundred_frozen_holders_is_accepted() {
             let mut next = start(&name);
             assert_eq!(next.write(&format!("holder {holder}"), targets), vec!["written"; targets]);
             if let Some(mut zombie) = last {
-                zombie.wake_command();
+                zombie.unfreeze_command();
                 let responses = zombie.write("zombie", targets);
                 let (keys, tables) = responses.split_first().unwrap();
                 assert!(keys.contains("a fence protects"), "{keys}");
                 let is_rejected =
                     |response: &String| response.contains("fence") && response.contains("constraint");
                 assert!(responses.len() == targets && tables.iter().all(is_rejected), "{tables:?}");
-                zombie.wake();
+                zombie.unfreeze();
                 let (code, output) = zombie.wait();
                 assert!(code == Some(3) && output.contains("the lock was lost"), "{code:?} {output}");
             }
@@ -164,7 +169,7 @@ fn no_write_of_a_hundred_frozen_holders_is_accepted() {
         });
     }
 
-    let ok = |args: &[&str]| String::from_utf8(cluster.ok(args)).unwrap();
+    let ok = |args: &[&str]| String::from_utf8(cluster.run_ok(args)).unwrap();
     let keys = ok(&["kv", "range", "--prefix", "work/", "-o", "json"]);
     assert_eq!(keys.matches(&format!("holder {SUCCESSORS}")).count(), LOCKS, "{keys}");
     for rows in databases.run("SELECT who, count(*) FROM work GROUP BY who ORDER BY who;") {

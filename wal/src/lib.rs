@@ -81,7 +81,7 @@ pub use log::{
 };
 pub use recovery::{
     RecoveredLog,
-    detect_lost_segments::{has_log, mark_end_lost},
+    detect_lost_segments::{has_log, mark_log_end_lost},
     log_end::LogEnd,
     open, open_trimmed, open_with_table,
     restore_lost_segments::LogRestorer,
@@ -93,7 +93,10 @@ pub use self::{
     format::{
         block::BlockKind,
         checkpoint::{Checkpoint, CheckpointError},
-        entry::{ENTRY_HEADER_BYTES, Entry, EntryId, EntryKind, Index, Term, chain, chain_start},
+        entry::{
+            ENTRY_HEADER_BYTES, Entry, EntryId, EntryKind, Index, Term, entry_chained_crc,
+            initial_chained_crc,
+        },
         identity_file::{BrokerIdentity, IdentityFileError},
         sections_file::FileSection,
         segment_table::SegmentTable,

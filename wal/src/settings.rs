@@ -15,12 +15,12 @@ pub struct LogSettings {
     /// Block alignment in bytes: the physical sector size. Must be a power of two from 512 to 65536.
     pub alignment: u32,
     /// Number of preallocated spare segments to keep ready. Must be at least 1.
-    pub spares: usize,
+    pub spare_segments: usize,
 }
 
 impl Default for LogSettings {
     fn default() -> Self {
-        Self { segment_bytes: 64 << 20, block_bytes_max: 4 << 20, alignment: 512, spares: 2 }
+        Self { segment_bytes: 64 << 20, block_bytes_max: 4 << 20, alignment: 512, spare_segments: 2 }
     }
 }
 
@@ -37,7 +37,7 @@ impl LogSettings {
 
     /// Returns why these settings are invalid, or `None` if they are valid.
     pub(crate) fn validation_error(&self) -> Option<String> {
-        let Self { segment_bytes, block_bytes_max, alignment, spares } = self;
+        let Self { segment_bytes, block_bytes_max, alignment, spare_segments } = self;
         if !segment::is_valid_alignment(*alignment) {
             return Some(format!("an alignment of {alignment} is not a power of two from 512 to 65536"));
         }
@@ -47,7 +47,7 @@ impl LogSettings {
                 "a segment size of {segment_bytes} bytes is not a multiple of the alignment or exceeds 1 GiB"
             ));
         }
-        if self.entry_data_bytes_max() == 0 || *block_bytes_max == 0 || *spares == 0 {
+        if self.entry_data_bytes_max() == 0 || *block_bytes_max == 0 || *spare_segments == 0 {
             return Some(
                 "a segment must fit at least one entry, and the block size and the number of spare segments \
                  must not be 0"

@@ -15,7 +15,7 @@ use sequor_wal::{
 
 use crate::{
     harness,
-    harness::{Harness, all_entries, entry, known_vote, positions, small_settings},
+    harness::{Harness, all_entries, entry, entry_ids, known_vote, small_settings},
 };
 
 #[derive(Clone, Debug)]
@@ -48,7 +48,7 @@ enum Step {
     Flush,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn arbitrary_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => (1..5u8, 0..900u16).prop_map(|(count, bytes)| Step::Append { count, bytes }),
         2 => (1..9u8, 1..4u8, 0..600u16)
@@ -78,16 +78,16 @@ struct ModelCheck {
     /// The table of sealed segments after each step.
     tables: Vec<SegmentTable>,
     /// The states that result if the task in flight reaches the disk: first its vote, then its block.
-    in_flight: Vec<DurableState>,
+    in_flight_states: Vec<DurableState>,
     task: Option<WriteTask>,
 }
 
 impl ModelCheck {
     fn new(disk: MemoryDisk) -> Self {
-        Self::from(Harness::open(disk, small_settings()).unwrap())
+        Self::from_harness(Harness::open(disk, small_settings()).unwrap())
     }
 
-    fn from(harness: Harness) -> Self {
+    fn from_harness(harness: Harness) -> Self {
         let state = DurableState { entries: all_entries(&harness.log), vote: harness.log.vote() };
         let term = state.vote.term.max(state.entries.last().map_or(0, |entry| entry.term));
         Self {
@@ -96,7 +96,7 @@ impl ModelCheck {
             term,
             synced: state,
             tables: Vec::new(),
-            in_flight: Vec::new(),
+            in_flight_states: Vec::new(),
             task: None,
         }
     }
@@ -115,7 +115,7 @@ impl ModelCheck {
         match *step {
             Step::Append { count, bytes } => self.append(self.entries.len(), count, bytes),
             Step::Replace { back, count, bytes } => {
-                let commit = usize::try_from(self.harness.log.commit()).unwrap();
+                let commit = usize::try_from(self.harness.log.commit_index()).unwrap();
                 self.term += 1;
                 self.append(self.entries.len().saturating_sub(usize::from(back)).max(commit), count, bytes);
             }
@@ -123,18 +123,20 @@ impl ModelCheck {
                 self.term += 1;
                 self.harness.log.set_vote(Vote { term: self.term, voted_for: u64::from(candidate) });
             }
-            Step::Commit { ahead: true } => self.harness.log.set_commit(self.harness.log.last_index()),
-            Step::Commit { ahead: false } => self.harness.log.set_commit(self.harness.log.durable()),
+            Step::Commit { ahead: true } => self.harness.log.set_commit_index(self.harness.log.last_index()),
+            Step::Commit { ahead: false } => {
+                self.harness.log.set_commit_index(self.harness.log.durable_index());
+            }
             Step::SyncMarker => self.harness.log.request_sync_marker(),
-            Step::Write => self.write()?,
-            Step::Sync => self.sync()?,
+            Step::Write => self.write_next_task()?,
+            Step::Sync => self.sync_task()?,
             Step::Flush => loop {
                 self.harness.preallocate_spares()?;
-                self.write()?;
+                self.write_next_task()?;
                 if self.task.is_none() {
                     break;
                 }
-                self.sync()?;
+                self.sync_task()?;
             },
         }
         Ok(())
@@ -152,42 +154,42 @@ impl ModelCheck {
         self.harness.log.append(entries).unwrap();
     }
 
-    fn write(&mut self) -> Result<(), SyncError> {
+    fn write_next_task(&mut self) -> Result<(), SyncError> {
         let Some(task) = self.harness.log.poll_write() else { return Ok(()) };
         let mut state = self.synced.clone();
         if task.has_vote() {
             state.vote = self.harness.log.vote();
-            self.in_flight.push(state.clone());
+            self.in_flight_states.push(state.clone());
         }
-        if let Some((first, last)) = task.range() {
+        if let Some((first, last)) = task.index_range() {
             let (first, last) = (usize::try_from(first).unwrap(), usize::try_from(last).unwrap());
             state.entries.truncate(first - 1);
             state.entries.extend_from_slice(&self.entries[first - 1..last]);
-        } else if task.bytes() > 0 {
+        } else if task.block_bytes() > 0 {
             // A sync marker in a new segment may be the block that hides a truncated suffix.
-            state.entries.truncate(usize::try_from(self.harness.log.durable()).unwrap());
+            state.entries.truncate(usize::try_from(self.harness.log.durable_index()).unwrap());
         }
-        self.in_flight.push(state);
-        let before = self.images();
+        self.in_flight_states.push(state);
+        let before = self.file_contents();
         let task = self.task.insert(task);
         let written = task.write();
-        for ((name, before), (_, after)) in before.iter().zip(self.images()) {
+        for ((name, before), (_, after)) in before.iter().zip(self.file_contents()) {
             let kept = before.iter().zip(&after).all(|(before, after)| *before == 0 || before == after);
             assert!(kept, "bytes of {name} were overwritten");
         }
         written
     }
 
-    fn images(&self) -> Vec<(String, Vec<u8>)> {
-        let names = (1..100).map(harness::segment);
-        names.filter_map(|name| Some((name.clone(), self.harness.disk.image(&name)?))).collect()
+    fn file_contents(&self) -> Vec<(String, Vec<u8>)> {
+        let names = (1..100).map(harness::segment_file_name);
+        names.filter_map(|name| Some((name.clone(), self.harness.disk.file_content(&name)?))).collect()
     }
 
-    fn sync(&mut self) -> Result<(), SyncError> {
+    fn sync_task(&mut self) -> Result<(), SyncError> {
         let Some(task) = self.task.take() else { return Ok(()) };
         self.harness.log.handle_synced(task.sync()?);
-        self.synced = self.in_flight.pop().unwrap();
-        self.in_flight.clear();
+        self.synced = self.in_flight_states.pop().unwrap();
+        self.in_flight_states.clear();
         Ok(())
     }
 
@@ -196,16 +198,16 @@ impl ModelCheck {
         let log = &self.harness.log;
         assert_eq!(all_entries(log), self.entries);
         assert_eq!(log.last_index(), self.entries.len() as Index);
-        for (entry, position) in self.entries.iter().zip(positions(&self.entries)) {
+        for (entry, position) in self.entries.iter().zip(entry_ids(&self.entries)) {
             assert_eq!(log.term(entry.index), Some(entry.term));
-            assert_eq!(log.position(entry.index).unwrap(), Some(position));
+            assert_eq!(log.entry_id(entry.index).unwrap(), Some(position));
             assert_eq!(log.entry(entry.index).unwrap(), *entry);
         }
         assert_eq!(log.term(log.last_index() + 1), None);
-        assert!(log.durable() <= log.last_index());
+        assert!(log.durable_index() <= log.last_index());
         let durable_bytes: usize =
-            self.entries.iter().skip(log.durable() as usize).map(Entry::encoded_bytes).sum();
-        assert_eq!(log.tail_bytes(), durable_bytes);
+            self.entries.iter().skip(log.durable_index() as usize).map(Entry::encoded_bytes).sum();
+        assert_eq!(log.unsynced_bytes(), durable_bytes);
         if self.task.is_none() && log.durable_generation() == log.generation() {
             assert_eq!(self.synced, DurableState { entries: self.entries.clone(), vote: log.vote() });
         }
@@ -225,19 +227,19 @@ enum Termination {
     KillThenCrash(u64),
 }
 
-fn fail(disk: &MemoryDisk, fault: Fault) {
+fn schedule_fault(disk: &MemoryDisk, fault: Fault) {
     match fault {
-        Fault::Write(n) => disk.fail_write(n),
-        Fault::Sync(n) => disk.fail_sync(n),
+        Fault::Write(n) => disk.fail_nth_write(n),
+        Fault::Sync(n) => disk.fail_nth_sync(n),
     }
 }
 
 fn terminate(disk: &MemoryDisk, end: Termination) {
     match end {
         Termination::Crash(seed) => disk.crash(seed),
-        Termination::Kill => disk.kill(),
+        Termination::Kill => disk.simulate_process_kill(),
         Termination::KillThenCrash(seed) => {
-            disk.kill();
+            disk.simulate_process_kill();
             disk.crash(seed);
         }
     }
@@ -254,8 +256,8 @@ const AFTER_RECOVERY: [Step; 7] = [
     Step::Flush,
 ];
 
-fn with_table(table: &SegmentTable, disk: &MemoryDisk) -> RecoveredLog {
-    let start = EntryId::start(&harness::CLUSTER);
+fn recover_with_table(table: &SegmentTable, disk: &MemoryDisk) -> RecoveredLog {
+    let start = EntryId::before_first_entry(&harness::CLUSTER);
     let disk = Arc::new(disk.clone());
     open_with_table(Some(table), start, disk, &harness::identity(), small_settings(), |_, _| {}).unwrap()
 }
@@ -264,9 +266,9 @@ fn with_table(table: &SegmentTable, disk: &MemoryDisk) -> RecoveredLog {
 fn run_with_fault(script: &[Step], fault: Fault, termination: Termination) {
     let disk = MemoryDisk::new();
     let mut model = ModelCheck::new(disk.clone());
-    fail(&disk, fault);
+    schedule_fault(&disk, fault);
     let _result = model.run(script);
-    let (synced, mut allowed) = (model.synced.clone(), std::mem::take(&mut model.in_flight));
+    let (synced, mut allowed) = (model.synced.clone(), std::mem::take(&mut model.in_flight_states));
     allowed.push(synced);
     let tables = std::mem::take(&mut model.tables);
     terminate(&disk, termination);
@@ -275,20 +277,20 @@ fn run_with_fault(script: &[Step], fault: Fault, termination: Termination) {
     // Also inject faults into the first writes and syncs of recovery itself.
     for n in 1..4 {
         for fault in [Fault::Write(n), Fault::Sync(n)] {
-            fail(&disk, fault);
+            schedule_fault(&disk, fault);
             if let Ok(opened) = open(Arc::new(disk.clone()), &harness::identity(), small_settings()) {
-                allowed = vec![check(&opened, &allowed)];
+                allowed = vec![assert_allowed_state(&opened, &allowed)];
             }
             disk.crash(n);
         }
     }
     let opened = open(Arc::new(disk.clone()), &harness::identity(), small_settings()).unwrap();
-    let state = check(&opened, &allowed);
+    let state = assert_allowed_state(&opened, &allowed);
     drop(opened);
 
     // A state that recovery returned once must be durable.
     disk.crash(4);
-    check(
+    assert_allowed_state(
         &open(Arc::new(disk.clone()), &harness::identity(), small_settings()).unwrap(),
         std::slice::from_ref(&state),
     );
@@ -298,14 +300,18 @@ fn run_with_fault(script: &[Step], fault: Fault, termination: Termination) {
         tables.iter().rev().step_by(5).take(if matches!(termination, Termination::Kill) { 2 } else { 0 })
     {
         let disk = disk.durable_copy();
-        check(&with_table(table, &disk), std::slice::from_ref(&state));
+        assert_allowed_state(&recover_with_table(table, &disk), std::slice::from_ref(&state));
         disk.crash(5);
-        let mut model = ModelCheck::from(Harness::from_recovered(disk.clone(), with_table(table, &disk)));
+        let mut model =
+            ModelCheck::from_harness(Harness::from_recovered(disk.clone(), recover_with_table(table, &disk)));
         model.run(&AFTER_RECOVERY).unwrap();
         assert!(model.synced.entries.len() >= state.entries.len());
         let synced = model.synced;
         disk.crash(0);
-        check(&open(Arc::new(disk), &harness::identity(), small_settings()).unwrap(), &[synced]);
+        assert_allowed_state(
+            &open(Arc::new(disk), &harness::identity(), small_settings()).unwrap(),
+            &[synced],
+        );
     }
 
     // The log accepts new writes, and the next recovery finds them.
@@ -314,19 +320,19 @@ fn run_with_fault(script: &[Step], fault: Fault, termination: Termination) {
     assert!(model.synced.entries.len() >= state.entries.len());
     let synced = model.synced;
     disk.crash(0);
-    check(&open(Arc::new(disk), &harness::identity(), small_settings()).unwrap(), &[synced]);
+    assert_allowed_state(&open(Arc::new(disk), &harness::identity(), small_settings()).unwrap(), &[synced]);
 }
 
-fn check(opened: &RecoveredLog, allowed: &[DurableState]) -> DurableState {
-    let RecoveredLog { log, vote, commit } = opened;
+fn assert_allowed_state(opened: &RecoveredLog, allowed: &[DurableState]) -> DurableState {
+    let RecoveredLog { log, vote, commit_index } = opened;
     let state = DurableState { entries: all_entries(log), vote: known_vote(vote) };
     assert!(allowed.contains(&state), "found {state:?}\nallowed {allowed:?}");
     assert_eq!(log.vote(), state.vote);
-    assert_eq!(log.durable(), log.last_index());
-    assert!(*commit <= log.last_index());
+    assert_eq!(log.durable_index(), log.last_index());
+    assert!(*commit_index <= log.last_index());
     assert_eq!(
-        Some(&log.last()),
-        positions(&state.entries).last().or(Some(&log.position(0).unwrap().unwrap()))
+        Some(&log.last_entry_id()),
+        entry_ids(&state.entries).last().or(Some(&log.entry_id(0).unwrap().unwrap()))
     );
     state
 }
@@ -334,9 +340,9 @@ fn check(opened: &RecoveredLog, allowed: &[DurableState]) -> DurableState {
 fn run_with_every_fault(script: &[Step], seeds: &[u64]) {
     let disk = MemoryDisk::new();
     let mut model = ModelCheck::new(disk.clone());
-    let before = disk.total();
+    let before = disk.total_counters();
     model.run(script).unwrap();
-    let after = disk.total();
+    let after = disk.total_counters();
     let writes = (1..=after.writes - before.writes).map(Fault::Write);
     let syncs = (1..=after.syncs - before.syncs).map(Fault::Sync);
     for fault in writes.chain(syncs).chain([Fault::Sync(u64::MAX)]) {
@@ -353,7 +359,7 @@ proptest! {
 
     #[test]
     fn recovery_returns_exactly_the_synced_state_after_any_fault(
-        script in prop::collection::vec(step(), 1..30),
+        script in prop::collection::vec(arbitrary_step(), 1..30),
         seed in any::<u64>(),
     ) {
         run_with_every_fault(&script, &[seed, seed ^ 1, seed ^ 2]);
@@ -364,14 +370,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn log_matches_the_vector_model_across_restarts(scripts in prop::collection::vec(prop::collection::vec(step(), 1..40), 1..5)) {
+    fn log_matches_the_vector_model_across_restarts(scripts in prop::collection::vec(prop::collection::vec(arbitrary_step(), 1..40), 1..5)) {
         let disk = MemoryDisk::new();
         for script in &scripts {
             let mut model = ModelCheck::new(disk.clone());
             model.run(script).unwrap();
             model.run(&[Step::Sync, Step::Flush]).unwrap();
             prop_assert_eq!(&model.synced.entries, &model.entries);
-            disk.kill();
+            disk.simulate_process_kill();
         }
     }
 }

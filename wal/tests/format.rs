@@ -6,17 +6,17 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use sequor_wal::{
     BrokerIdentity, Checkpoint, Disk, Entry, EntryId, EntryKind, FileSection, IoPriority, OpenError,
-    RecoveredVote, Vote, chain_start,
+    RecoveredVote, Vote,
     disk::memory::MemoryDisk,
-    open,
+    initial_chained_crc, open,
     sections_file::{MultiSectionFile, MultiSectionFileError},
 };
 
-use crate::harness::{CLUSTER, Harness, all_entries, entry, identity, segment, small_settings};
+use crate::harness::{CLUSTER, Harness, all_entries, entry, identity, segment_file_name, small_settings};
 
 const GOLDEN: &str = include_str!("golden/format-1.txt");
 
-fn entries() -> Vec<Entry> {
+fn sample_entries() -> Vec<Entry> {
     vec![
         entry(1, 1, ""),
         entry(2, 1, "second"),
@@ -24,34 +24,34 @@ fn entries() -> Vec<Entry> {
     ]
 }
 
-fn genesis() -> Checkpoint {
+fn initial_checkpoint() -> Checkpoint {
     let section = |id, content: &'static [u8]| FileSection::new(id, content);
     let sections = vec![section(1, b"broker 1"), section(7, b"")];
-    Checkpoint { index: 0, term: 0, chain: chain_start(&CLUSTER), sections }
+    Checkpoint { index: 0, term: 0, chained_crc: initial_chained_crc(&CLUSTER), sections }
 }
 
 /// A directory with one file of each kind.
-fn directory() -> MemoryDisk {
+fn sample_directory() -> MemoryDisk {
     let disk = MemoryDisk::new();
     BrokerIdentity::create(&disk, &identity()).unwrap();
-    genesis().save(&disk, &IoPriority::high()).unwrap();
+    initial_checkpoint().save(&disk, &IoPriority::high()).unwrap();
     let mut harness = Harness::open(disk, small_settings()).unwrap();
     harness.log.set_vote(Vote { term: 2, voted_for: 3 });
-    let [one, two, three] = <[Entry; 3]>::try_from(entries()).unwrap();
+    let [one, two, three] = <[Entry; 3]>::try_from(sample_entries()).unwrap();
     harness.log.append(vec![one, two]).unwrap();
     harness.flush().unwrap();
-    harness.log.set_commit(1);
+    harness.log.set_commit_index(1);
     harness.log.append(vec![three]).unwrap();
     harness.flush().unwrap();
-    harness.sync_marker();
+    harness.write_sync_marker();
     harness.disk
 }
 
 /// Returns a hex dump of all files, 16 bytes per line, omitting lines of zeros.
-fn dump(disk: &MemoryDisk) -> String {
+fn hex_dump(disk: &MemoryDisk) -> String {
     let mut text = String::new();
     for name in disk.list().unwrap() {
-        let image = disk.image(&name).unwrap();
+        let image = disk.file_content(&name).unwrap();
         writeln!(text, "{name} {}", image.len()).unwrap();
         for (line, bytes) in
             image.chunks(16).enumerate().filter(|(_, bytes)| bytes.iter().any(|&byte| byte != 0))
@@ -64,7 +64,7 @@ fn dump(disk: &MemoryDisk) -> String {
 }
 
 /// Rebuilds a directory from its hex dump.
-fn restore(text: &str) -> MemoryDisk {
+fn disk_from_hex_dump(text: &str) -> MemoryDisk {
     let disk = MemoryDisk::new();
     let mut name = "";
     for line in text.lines() {
@@ -87,19 +87,19 @@ fn restore(text: &str) -> MemoryDisk {
 
 #[test]
 fn written_bytes_match_the_format_1_golden_file() {
-    let dump = dump(&directory());
+    let dump = hex_dump(&sample_directory());
     assert_eq!(dump, GOLDEN, "\nthis is what is written now:\n{dump}");
 }
 
 #[test]
 fn format_1_stays_readable() {
-    let disk = restore(GOLDEN);
+    let disk = disk_from_hex_dump(GOLDEN);
     assert_eq!(BrokerIdentity::load(&disk).unwrap(), identity());
-    assert_eq!(Checkpoint::load_latest(&disk).unwrap(), Some(genesis()));
+    assert_eq!(Checkpoint::load_latest(&disk).unwrap(), Some(initial_checkpoint()));
     let opened = open(Arc::new(disk), &identity(), small_settings()).unwrap();
-    assert_eq!(all_entries(&opened.log), entries());
+    assert_eq!(all_entries(&opened.log), sample_entries());
     assert_eq!(opened.vote, RecoveredVote::Known(Vote { term: 2, voted_for: 3 }));
-    assert_eq!(opened.commit, 1);
+    assert_eq!(opened.commit_index, 1);
 }
 
 #[test]
@@ -112,15 +112,15 @@ fn chained_checksum_is_a_crc_over_the_entry_fields() {
         bytes.extend(data);
         crc32fast::hash(&bytes)
     };
-    let start = EntryId::start(&CLUSTER);
-    assert_eq!(start.chain, crc32fast::hash(&CLUSTER));
-    let [one, two, three] = <[Entry; 3]>::try_from(entries()).unwrap();
-    let first = bytes(start.chain, 1, 1, 1, b"");
+    let start = EntryId::before_first_entry(&CLUSTER);
+    assert_eq!(start.chained_crc, crc32fast::hash(&CLUSTER));
+    let [one, two, three] = <[Entry; 3]>::try_from(sample_entries()).unwrap();
+    let first = bytes(start.chained_crc, 1, 1, 1, b"");
     let second = bytes(first, 2, 1, 1, b"second");
     let third = bytes(second, 3, 2, 2, b"members");
     assert_eq!(
-        start.advance(&one).advance(&two).advance(&three),
-        EntryId { index: 3, term: 2, chain: third }
+        start.successor(&one).successor(&two).successor(&three),
+        EntryId { index: 3, term: 2, chained_crc: third }
     );
 }
 
@@ -133,7 +133,7 @@ fn sections_file_reports_corruption_duplicates_and_newer_formats() {
     assert_eq!(MultiSectionFile::load(&disk, "pins").unwrap(), Some(file));
     assert_eq!(MultiSectionFile::load(&disk, "absent").unwrap(), None);
 
-    disk.flip("pins", 16 + 12 + 3 + 12, 0);
+    disk.flip_bit("pins", 16 + 12 + 3 + 12, 0);
     let error = MultiSectionFile::load(&disk, "pins").unwrap_err().to_string();
     assert!(error.contains("pins is corrupt at byte 31: expected section 2 with checksum"), "{error}");
 
@@ -142,13 +142,13 @@ fn sections_file_reports_corruption_duplicates_and_newer_formats() {
         twice.save(&disk, "pins", &IoPriority::high()),
         Err(MultiSectionFileError::Rejected { .. })
     ));
-    disk.flip("pins", 16 + 12 + 3 + 12, 0);
+    disk.flip_bit("pins", 16 + 12 + 3 + 12, 0);
     disk.overwrite("pins", 4, &[2]);
     assert!(
         matches!(MultiSectionFile::load(&disk, "pins"), Err(MultiSectionFileError::Corrupt(corruption)) if corruption.offset == 4)
     );
     // Fix the checksum, as a newer version would have written it.
-    let mut later = disk.image("pins").unwrap();
+    let mut later = disk.file_content("pins").unwrap();
     let crc_at = later.len() - 4;
     let crc = crc32fast::hash(&later[..crc_at]);
     later[crc_at..].copy_from_slice(&crc.to_le_bytes());
@@ -162,7 +162,7 @@ fn sections_file_reports_corruption_duplicates_and_newer_formats() {
 /// Opens and reads the log. If it opens, it must return only entries that were appended.
 fn open_and_read(disk: &MemoryDisk) -> Result<(), OpenError> {
     let opened = open(Arc::new(disk.clone()), &identity(), small_settings())?;
-    let (found, written) = (all_entries(&opened.log), entries());
+    let (found, written) = (all_entries(&opened.log), sample_entries());
     assert!(written.starts_with(&found), "{found:?}");
     Ok(())
 }
@@ -172,14 +172,14 @@ proptest! {
 
     #[test]
     fn flipped_bits_are_never_served(flips in prop::collection::vec((0..4u64, 0..4096u64, 0..8u8), 1..4)) {
-        let disk = restore(GOLDEN);
+        let disk = disk_from_hex_dump(GOLDEN);
         for (target, position, bit) in flips {
             match target {
-                0 => disk.flip("vote", position * 4, bit),
-                1 => disk.flip(&segment(2), position, bit),
+                0 => disk.flip_bit("vote", position * 4, bit),
+                1 => disk.flip_bit(&segment_file_name(2), position, bit),
                 // Hit the blocks more often than the zeros after them.
-                2 => disk.flip(&segment(1), position, bit),
-                _ => disk.flip(&segment(1), position % 2048, bit),
+                2 => disk.flip_bit(&segment_file_name(1), position, bit),
+                _ => disk.flip_bit(&segment_file_name(1), position % 2048, bit),
             }
         }
         let _result = open_and_read(&disk);
@@ -192,12 +192,12 @@ proptest! {
         bytes in prop::collection::vec(any::<u8>(), 1..600),
         bytes_of_new_file in 0..5000u64,
     ) {
-        let disk = restore(GOLDEN);
-        let name = segment(id);
-        if disk.image(&name).is_none() {
+        let disk = disk_from_hex_dump(GOLDEN);
+        let name = segment_file_name(id);
+        if disk.file_content(&name).is_none() {
             disk.create(&name, bytes_of_new_file, &IoPriority::high()).unwrap();
         }
-        let length = disk.image(&name).unwrap().len() as u64;
+        let length = disk.file_content(&name).unwrap().len() as u64;
         let position = position.min(length);
         let bytes = &bytes[..bytes.len().min(usize::try_from(length - position).unwrap())];
         disk.overwrite(&name, position, bytes);
@@ -210,9 +210,9 @@ proptest! {
         noise in prop::collection::vec(any::<u8>(), 0..64),
         at in 0..124u64,
     ) {
-        let disk = restore(GOLDEN);
+        let disk = disk_from_hex_dump(GOLDEN);
         disk.overwrite("identity", at, &noise[..noise.len().min(124 - usize::try_from(at).unwrap())]);
-        flips.iter().for_each(|&(position, bit)| disk.flip("identity", position, bit));
+        flips.iter().for_each(|&(position, bit)| disk.flip_bit("identity", position, bit));
         if let Ok(read) = BrokerIdentity::load(&disk) {
             prop_assert_eq!(read, identity());
         }

@@ -2,7 +2,7 @@
 
 use sequor_wal::{EntryId, LogSettings, Vote, deserialize_entries, disk::memory::MemoryDisk};
 
-use crate::harness::{CLUSTER, Harness, all_entries, entry, positions, segment, small_settings};
+use crate::harness::{CLUSTER, Harness, all_entries, entry, entry_ids, segment_file_name, small_settings};
 
 #[test]
 fn one_write_is_in_flight_and_the_next_batches_all_staged_entries() {
@@ -13,11 +13,11 @@ fn one_write_is_in_flight_and_the_next_batches_all_staged_entries() {
     harness.log.append(vec![entry(2, 1, "b")]).unwrap();
     harness.log.append(vec![entry(3, 1, "c")]).unwrap();
     assert!(harness.log.poll_write().is_none());
-    assert_eq!((first.number(), first.range(), first.bytes()), (1, Some((1, 1)), 512));
+    assert_eq!((first.task_id(), first.index_range(), first.block_bytes()), (1, Some((1, 1)), 512));
     harness.log.handle_synced(first.run().unwrap());
-    assert_eq!((harness.log.durable(), harness.log.last_index()), (1, 3));
+    assert_eq!((harness.log.durable_index(), harness.log.last_index()), (1, 3));
     let second = harness.log.poll_write().unwrap();
-    assert_eq!(second.range(), Some((2, 3)));
+    assert_eq!(second.index_range(), Some((2, 3)));
     harness.log.handle_synced(second.run().unwrap());
     assert!(harness.log.poll_write().is_none());
 }
@@ -25,15 +25,15 @@ fn one_write_is_in_flight_and_the_next_batches_all_staged_entries() {
 #[test]
 fn write_task_costs_one_write_and_one_sync() {
     let mut harness = Harness::new();
-    harness.put(1, "first");
-    let before = harness.disk.counters(&segment(1));
+    harness.append_synced(1, "first");
+    let before = harness.disk.file_counters(&segment_file_name(1));
     harness.log.append((2..6).map(|index| entry(index, 1, "some")).collect()).unwrap();
     harness.flush().unwrap();
-    let after = harness.disk.counters(&segment(1));
+    let after = harness.disk.file_counters(&segment_file_name(1));
     assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (1, 1));
     let counters = harness.log.counters();
     assert_eq!(
-        (counters.blocks, counters.log_syncs, counters.vote_syncs, counters.block_bytes),
+        (counters.synced_blocks, counters.log_syncs, counters.vote_syncs, counters.block_bytes),
         (2, 2, 1, 1024)
     );
 }
@@ -41,8 +41,8 @@ fn write_task_costs_one_write_and_one_sync() {
 #[test]
 fn advancing_the_commit_index_causes_no_write() {
     let mut harness = Harness::new();
-    harness.put(1, "first");
-    harness.log.set_commit(1);
+    harness.append_synced(1, "first");
+    harness.log.set_commit_index(1);
     assert!(harness.log.poll_write().is_none());
 }
 
@@ -53,9 +53,9 @@ fn the_vote_is_synced_before_the_block_is_written() {
     harness.log.set_vote(Vote { term: 1, voted_for: 1 });
     harness.log.append(vec![entry(1, 1, "noop")]).unwrap();
     let task = harness.log.poll_write().unwrap();
-    harness.disk.fail_sync(1);
+    harness.disk.fail_nth_sync(1);
     assert!(task.run().is_err());
-    assert_eq!(&harness.image(&segment(1))[512..516], [0; 4], "the block was not written");
+    assert_eq!(&harness.file_content(&segment_file_name(1))[512..516], [0; 4], "the block was not written");
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn entries_wait_for_a_spare_and_votes_do_not() {
     assert!(harness.log.poll_write().is_none());
     harness.log.set_vote(Vote { term: 1, voted_for: 3 });
     let task = harness.log.poll_write().unwrap();
-    assert!(task.has_vote() && task.range().is_none());
+    assert!(task.has_vote() && task.index_range().is_none());
     harness.log.handle_synced(task.run().unwrap());
     assert_eq!(
         (harness.log.generation(), harness.log.durable_generation()),
@@ -85,8 +85,8 @@ fn spares_are_preallocated_one_at_a_time_up_to_the_configured_number() {
     let task = harness.log.poll_preallocate().unwrap();
     harness.log.handle_preallocated(task.run().unwrap());
     assert!(harness.log.poll_preallocate().is_none());
-    harness.put(1, "takes one");
-    assert_eq!(harness.segments(), [segment(1), segment(2), segment(3)]);
+    harness.append_synced(1, "takes one");
+    assert_eq!(harness.segment_names(), [segment_file_name(1), segment_file_name(2), segment_file_name(3)]);
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn disk_full_state_ends_when_all_spares_are_ready() {
     let mut harness = Harness::new();
     harness.preallocate_spares().unwrap();
     harness.disk.set_full(true);
-    harness.put_without_spares(1, "the first spare becomes the active segment");
+    harness.append_synced_without_spares(1, "the first spare becomes the active segment");
     let try_again = |harness: &mut Harness| {
         let result = harness.log.poll_preallocate().expect("a spare is missing").run().unwrap();
         harness.log.handle_preallocated(result);
@@ -102,16 +102,20 @@ fn disk_full_state_ends_when_all_spares_are_ready() {
     assert!(harness.log.exhausted_resource().is_none(), "no preallocation has failed yet");
     try_again(&mut harness);
     assert!(harness.log.exhausted_resource().is_some());
-    harness.put_without_spares(1, "there is a reserve");
+    harness.append_synced_without_spares(1, "there is a reserve");
     try_again(&mut harness);
     assert!(harness.log.exhausted_resource().is_some());
-    assert_eq!(harness.segments(), [segment(1), segment(2)], "the failed preallocation left no file");
+    assert_eq!(
+        harness.segment_names(),
+        [segment_file_name(1), segment_file_name(2)],
+        "the failed preallocation left no file"
+    );
     harness.disk.set_full(false);
     try_again(&mut harness);
     assert!(harness.log.exhausted_resource().is_none());
     let mut harness = harness.restart().unwrap();
     assert_eq!(harness.log.last_index(), 2);
-    harness.put(1, "and it goes on");
+    harness.append_synced(1, "and it goes on");
 }
 
 #[test]
@@ -124,12 +128,12 @@ fn without_a_segment_votes_are_written_and_entries_wait() {
     assert!(harness.log.poll_write().is_none());
     harness.log.set_vote(Vote { term: 1, voted_for: 2 });
     let task = harness.log.poll_write().expect("a vote needs no segment");
-    assert!(task.has_vote() && task.range().is_none());
+    assert!(task.has_vote() && task.index_range().is_none());
     harness.log.handle_synced(task.run().unwrap());
-    assert_eq!(harness.log.durable(), 0);
+    assert_eq!(harness.log.durable_index(), 0);
     harness.disk.set_full(false);
     harness.flush().unwrap();
-    assert_eq!(harness.log.durable(), 1);
+    assert_eq!(harness.log.durable_index(), 1);
 }
 
 #[test]
@@ -137,24 +141,24 @@ fn entries_truncated_in_flight_are_hidden_by_the_next_block() {
     let mut harness = Harness::new();
     harness.preallocate_spares().unwrap();
     harness.log.append((1..=3).map(|index| entry(index, 1, "old")).collect()).unwrap();
-    let task = harness.write_only();
+    let task = harness.write_without_sync();
     harness.log.append(vec![entry(2, 2, "new")]).unwrap();
     harness.log.handle_synced(task.sync().unwrap());
-    assert_eq!((harness.log.durable(), harness.log.last_index()), (1, 2));
+    assert_eq!((harness.log.durable_index(), harness.log.last_index()), (1, 2));
     assert_eq!(harness.log.durable_generation(), 0, "the replacement entries are not durable yet");
     harness.flush().unwrap();
-    assert_eq!((harness.log.durable(), harness.log.durable_generation()), (2, 2));
+    assert_eq!((harness.log.durable_index(), harness.log.durable_generation()), (2, 2));
     assert_eq!(all_entries(&harness.restart().unwrap().log), [entry(1, 1, "old"), entry(2, 2, "new")]);
 }
 
 #[test]
 fn unwritten_entries_are_replaced_without_a_new_segment() {
     let mut harness = Harness::new();
-    harness.put(1, "one");
+    harness.append_synced(1, "one");
     harness.log.append(vec![entry(2, 1, "old"), entry(3, 1, "old")]).unwrap();
     harness.log.append(vec![entry(2, 2, "new")]).unwrap();
     harness.flush().unwrap();
-    assert_eq!(&harness.image(&segment(2))[512..516], [0; 4]);
+    assert_eq!(&harness.file_content(&segment_file_name(2))[512..516], [0; 4]);
     assert_eq!(harness.restart().unwrap().log.term(2), Some(2));
 }
 
@@ -162,8 +166,8 @@ fn unwritten_entries_are_replaced_without_a_new_segment() {
 #[should_panic(expected = "at or below commit")]
 fn truncating_committed_entries_panics() {
     let mut harness = Harness::new();
-    harness.put(1, "one");
-    harness.log.set_commit(1);
+    harness.append_synced(1, "one");
+    harness.log.set_commit_index(1);
     let _panics = harness.log.append(vec![entry(1, 2, "other")]);
 }
 
@@ -195,28 +199,28 @@ fn setting_the_same_vote_again_is_a_no_op() {
 #[test]
 fn sync_marker_is_written_once_and_only_when_needed() {
     let mut harness = Harness::new();
-    harness.sync_marker();
-    assert_eq!(harness.log.counters().blocks, 0, "nothing to prove");
-    harness.put(1, "one");
-    harness.sync_marker();
-    harness.sync_marker();
-    assert_eq!(harness.log.counters().blocks, 2);
-    harness.put(1, "two");
-    assert_eq!(harness.log.counters().blocks, 3);
+    harness.write_sync_marker();
+    assert_eq!(harness.log.counters().synced_blocks, 0, "nothing to prove");
+    harness.append_synced(1, "one");
+    harness.write_sync_marker();
+    harness.write_sync_marker();
+    assert_eq!(harness.log.counters().synced_blocks, 2);
+    harness.append_synced(1, "two");
+    assert_eq!(harness.log.counters().synced_blocks, 3);
     let mut harness = harness.restart().unwrap();
-    harness.sync_marker();
-    assert_eq!(harness.log.counters().blocks, 1, "the last block before the restart needs a marker");
+    harness.write_sync_marker();
+    assert_eq!(harness.log.counters().synced_blocks, 1, "the last block before the restart needs a marker");
 }
 
 #[test]
 fn a_sync_marker_waits_until_nothing_else_is_staged() {
     let mut harness = Harness::new();
-    harness.put(1, "one");
+    harness.append_synced(1, "one");
     harness.log.request_sync_marker();
     harness.log.append(vec![entry(2, 1, "two")]).unwrap();
     harness.flush().unwrap();
-    assert_eq!(harness.log.counters().blocks, 3);
-    harness.disk.flip(&segment(1), 2 * 512 + 70, 0);
+    assert_eq!(harness.log.counters().synced_blocks, 3);
+    harness.disk.flip_bit(&segment_file_name(1), 2 * 512 + 70, 0);
     harness.restart_err();
 }
 
@@ -229,8 +233,8 @@ fn only_a_single_entry_may_exceed_the_block_size_limit() {
         .append(vec![entry(1, 1, "small"), entry(2, 1, vec![1; largest]), entry(3, 1, "small")])
         .unwrap();
     harness.flush().unwrap();
-    assert_eq!(harness.log.counters().blocks, 3);
-    assert_eq!(harness.segments().len(), 5, "three in use, two spare");
+    assert_eq!(harness.log.counters().synced_blocks, 3);
+    assert_eq!(harness.segment_names().len(), 5, "three in use, two spare");
     assert_eq!(harness.restart().unwrap().log.entry(2).unwrap().data, vec![1; largest]);
 }
 
@@ -238,7 +242,7 @@ fn only_a_single_entry_may_exceed_the_block_size_limit() {
 fn entries_respects_the_byte_limit_but_returns_at_least_one() {
     let mut harness = Harness::new();
     for _ in 0..4 {
-        harness.put(1, vec![0; 72]);
+        harness.append_synced(1, vec![0; 72]);
     }
     harness.log.append(vec![entry(5, 1, vec![0; 72])]).unwrap();
     let count = |from, to, bytes| harness.log.entries(from, to, bytes).unwrap().len();
@@ -276,10 +280,10 @@ fn entries_can_be_read_in_any_order() {
 #[test]
 fn extract_task_is_unaffected_by_later_appends_and_trims() {
     let mut harness = Harness::new();
-    (1_u8..=12).for_each(|number| _ = harness.put(1, vec![number; 900]));
-    harness.log.set_commit(12);
+    (1_u8..=12).for_each(|number| _ = harness.append_synced(1, vec![number; 900]));
+    harness.log.set_commit_index(12);
     let entries = all_entries(&harness.log);
-    let before = |index: u64| positions(&entries)[usize::try_from(index).unwrap() - 1];
+    let before = |index: u64| entry_ids(&entries)[usize::try_from(index).unwrap() - 1];
     // Cases: from the first entry, a middle range, a size-limited range across segments, and an empty range.
     let tasks = [(1, 3, 9000), (5, 6, 9000), (2, 13, 5000), (13, 13, 9000)];
     let tasks = tasks.map(|(from, to, bytes_max)| (from, harness.log.serialize_task(from, to, bytes_max)));
@@ -288,7 +292,7 @@ fn extract_task_is_unaffected_by_later_appends_and_trims() {
     assert!(delete_task.run().unwrap() > 0);
     for ((from, task), next) in tasks.into_iter().zip([3, 6, 7, 13]) {
         let (last, reached, extract) = task.run().unwrap();
-        assert_eq!(last, if from == 1 { EntryId::start(&CLUSTER) } else { before(from - 1) });
+        assert_eq!(last, if from == 1 { EntryId::before_first_entry(&CLUSTER) } else { before(from - 1) });
         let range = usize::try_from(from).unwrap() - 1..usize::try_from(next).unwrap() - 1;
         assert_eq!((reached, deserialize_entries(last, &extract).unwrap()), (next, entries[range].to_vec()));
     }
@@ -299,10 +303,10 @@ fn segment_that_exceeds_a_lowered_size_is_closed_and_reported_with_its_real_size
     let small = small_settings();
     let large = LogSettings { segment_bytes: 8 * small.segment_bytes, ..small };
     let mut harness = Harness::open(MemoryDisk::new(), large.clone()).unwrap();
-    (0..10).for_each(|_| _ = harness.put(1, vec![1; 900]));
-    harness.sync_marker();
+    (0..10).for_each(|_| _ = harness.append_synced(1, vec![1; 900]));
+    harness.write_sync_marker();
     let mut harness = Harness::open(harness.disk.durable_copy(), small.clone()).unwrap();
-    harness.put(1, "next");
+    harness.append_synced(1, "next");
     assert_eq!(Vec::from_iter(harness.log.closed_segments()), [(11, large.segment_bytes)]);
     assert_eq!(harness.log.file_bytes(), large.segment_bytes + small.segment_bytes);
 }

@@ -5,110 +5,123 @@ use std::sync::Arc;
 
 use sequor_wal::{
     Disk, EntryId, Log, LogRestorer, OpenError, RawLogItem, RepairError, RepairPlan, Vote,
-    disk::memory::MemoryDisk, has_log, mark_end_lost, open,
+    disk::memory::MemoryDisk, has_log, mark_log_end_lost, open,
 };
 
-use crate::harness::{Harness, all_entries, identity, segment, small_settings};
+use crate::harness::{Harness, all_entries, identity, segment_file_name, small_settings};
 
 const VOTE: Vote = Vote { term: 9, voted_for: 2 };
-/// Number of segments with entries in [`log`]. Two spare segments follow.
+/// Number of segments with entries in [`sample_log`]. Two spare segments follow.
 const SEGMENTS: u64 = 5;
 
-fn log() -> Harness {
+fn sample_log() -> Harness {
     let mut harness = Harness::new();
     while harness.disk.list().unwrap().iter().filter(|name| name.starts_with("segment-")).count() < 7 {
-        let index = harness.put(1, vec![7; 300]);
-        harness.log.set_commit(index - 1);
+        let index = harness.append_synced(1, vec![7; 300]);
+        harness.log.set_commit_index(index - 1);
     }
-    harness.sync_marker();
+    harness.write_sync_marker();
     harness
 }
 
-fn opened(disk: &MemoryDisk) -> Result<Log, OpenError> {
+fn open_log(disk: &MemoryDisk) -> Result<Log, OpenError> {
     Ok(open(Arc::new(disk.clone()), &identity(), small_settings())?.log)
 }
 
 fn without_segments_from(harness: &Harness, lost: u64) -> MemoryDisk {
     let disk = harness.disk.durable_copy();
     for id in lost..=SEGMENTS + 2 {
-        disk.remove(&segment(id)).unwrap();
+        disk.remove(&segment_file_name(id)).unwrap();
     }
     disk
 }
 
-fn truncated(disk: &MemoryDisk) -> LogRestorer {
+fn open_restorer(disk: &MemoryDisk) -> LogRestorer {
     LogRestorer::open(Arc::new(disk.clone()), &identity(), small_settings()).unwrap()
 }
 
 #[test]
 fn only_spare_segments_may_be_missing_at_the_end() {
-    let harness = log();
+    let harness = sample_log();
     for lost in 1..=SEGMENTS {
         let disk = without_segments_from(&harness, lost);
         for _ in 0..2 {
-            let Err(OpenError::EndLost(corruption)) = opened(&disk) else { panic!("segment {lost} is gone") };
-            assert_eq!(corruption.file, segment(SEGMENTS));
+            let Err(OpenError::EndLost(corruption)) = open_log(&disk) else {
+                panic!("segment {lost} is gone")
+            };
+            assert_eq!(corruption.file, segment_file_name(SEGMENTS));
         }
     }
     let only_spares = harness.disk.durable_copy();
-    (1..=SEGMENTS).for_each(|id| only_spares.remove(&segment(id)).unwrap());
-    assert!(matches!(opened(&only_spares), Err(OpenError::EndLost(_))));
+    (1..=SEGMENTS).for_each(|id| only_spares.remove(&segment_file_name(id)).unwrap());
+    assert!(matches!(open_log(&only_spares), Err(OpenError::EndLost(_))));
     assert_eq!(
-        all_entries(&opened(&without_segments_from(&harness, SEGMENTS + 1)).unwrap()),
+        all_entries(&open_log(&without_segments_from(&harness, SEGMENTS + 1)).unwrap()),
         all_entries(&harness.log)
     );
 }
 
 #[test]
 fn zeroed_newest_segment_is_not_mistaken_for_a_spare() {
-    let (harness, file) = (log(), segment(SEGMENTS));
+    let (harness, file) = (sample_log(), segment_file_name(SEGMENTS));
     for is_last in [false, true] {
         let disk = match is_last {
             true => without_segments_from(&harness, SEGMENTS + 1),
             false => harness.disk.durable_copy(),
         };
-        disk.overwrite(&file, 0, &vec![0; harness.image(&file).len()]);
-        match opened(&disk) {
+        disk.overwrite(&file, 0, &vec![0; harness.file_content(&file).len()]);
+        match open_log(&disk) {
             Err(OpenError::EndLost(corruption)) if is_last => assert_eq!(corruption.file, file),
             Err(OpenError::Corrupt(corruption)) if !is_last => assert_eq!(corruption.file, file),
             other => panic!("{other:?}"),
         }
-        let plan = RepairPlan::plan(&disk, &identity(), EntryId::start(&identity().cluster), &file);
+        let plan = RepairPlan::for_segment(
+            &disk,
+            &identity(),
+            EntryId::before_first_entry(&identity().cluster),
+            &file,
+        );
         assert!(matches!(plan, Err(RepairError::UnknownRange { .. })), "{plan:?}");
     }
 }
 
 #[test]
 fn repair_plan_reports_whether_the_end_of_the_log_is_known() {
-    let harness = log();
+    let harness = sample_log();
     for (id, is_end_known) in [(SEGMENTS - 1, true), (SEGMENTS, false)] {
-        let (disk, file) = (harness.disk.durable_copy(), segment(id));
-        let half = harness.image(&file)[..2048].to_vec();
+        let (disk, file) = (harness.disk.durable_copy(), segment_file_name(id));
+        let half = harness.file_content(&file)[..2048].to_vec();
         disk.remove(&file).unwrap();
         disk.replace(&file, &half).unwrap();
-        let plan = RepairPlan::plan(&disk, &identity(), EntryId::start(&identity().cluster), &file).unwrap();
+        let plan = RepairPlan::for_segment(
+            &disk,
+            &identity(),
+            EntryId::before_first_entry(&identity().cluster),
+            &file,
+        )
+        .unwrap();
         assert_eq!(plan.is_end_known(), is_end_known, "{file}");
     }
 }
 
 #[test]
 fn log_is_rejected_until_its_lost_end_is_restored() {
-    let harness = log();
+    let harness = sample_log();
     for lost in 1..=SEGMENTS {
         let disk = without_segments_from(&harness, lost);
-        mark_end_lost(&disk).unwrap();
-        let mut last = truncated(&disk).committed().unwrap();
-        while last != harness.log.last() {
+        mark_log_end_lost(&disk).unwrap();
+        let mut last = open_restorer(&disk).last_committed_entry().unwrap();
+        while last != harness.log.last_entry_id() {
             // Interrupt the restore with a crash in every round.
             disk.crash(last.index);
-            assert!(matches!(opened(&disk), Err(OpenError::EndLost(_))), "after entry {}", last.index);
-            let mut truncated = truncated(&disk);
+            assert!(matches!(open_log(&disk), Err(OpenError::EndLost(_))), "after entry {}", last.index);
+            let mut truncated = open_restorer(&disk);
             let entries = harness.log.entries(last.index + 1, harness.log.last_index() + 1, 1000).unwrap();
             last = truncated.append(last, entries).unwrap();
-            assert!(truncated.last().index >= last.index);
+            assert!(truncated.last_entry_id().index >= last.index);
         }
-        truncated(&disk).finish(&identity(), VOTE).unwrap();
-        let restored = opened(&disk).unwrap();
+        open_restorer(&disk).finish(&identity(), VOTE).unwrap();
+        let restored = open_log(&disk).unwrap();
         assert_eq!(
             (all_entries(&restored), restored.vote()),
             (all_entries(&harness.log), VOTE),
@@ -116,7 +129,7 @@ fn log_is_rejected_until_its_lost_end_is_restored() {
         );
         let inspection = sequor_wal::inspect(&disk).unwrap();
         let blocks = inspection.iter_raw(0).filter_map(|item| match item.unwrap() {
-            RawLogItem::Block(block) => Some(block.entries),
+            RawLogItem::Block(block) => Some(block.entry_count),
             _ => None,
         });
         assert_eq!(blocks.last(), Some(0), "the restored log ends with a sync marker");
@@ -125,39 +138,45 @@ fn log_is_rejected_until_its_lost_end_is_restored() {
 
 #[test]
 fn restore_replaces_uncommitted_entries() {
-    let (harness, mut other) = (log(), Harness::new());
+    let (harness, mut other) = (sample_log(), Harness::new());
     let disk = without_segments_from(&harness, 4);
-    let remaining = truncated(&disk);
-    let (committed, last) = (remaining.committed().unwrap(), remaining.last());
+    let remaining = open_restorer(&disk);
+    let (committed, last) = (remaining.last_committed_entry().unwrap(), remaining.last_entry_id());
     drop(remaining);
     assert!(committed.index < last.index);
     for index in 1..=committed.index {
-        other.put(1, harness.log.entry(index).unwrap().data);
+        other.append_synced(1, harness.log.entry(index).unwrap().data);
     }
     other.advance_term(3);
-    other.put(3, "of a later leader");
-    let mut truncated = truncated(&disk);
+    other.append_synced(3, "of a later leader");
+    let mut truncated = open_restorer(&disk);
     truncated
         .append(committed, other.log.entries(committed.index + 1, committed.index + 2, 1000).unwrap())
         .unwrap();
-    assert_eq!(truncated.last(), other.log.last());
-    assert_eq!(truncated.latest_term(), 3);
+    assert_eq!(truncated.last_entry_id(), other.log.last_entry_id());
+    assert_eq!(truncated.highest_durable_term(), 3);
 }
 
 #[test]
 fn unreadable_newest_segments_can_be_deleted() {
-    let harness = log();
+    let harness = sample_log();
     let disk = harness.disk.durable_copy();
-    LogRestorer::delete_segments_from(&disk, &segment(4)).unwrap();
+    LogRestorer::delete_segments_from(&disk, &segment_file_name(4)).unwrap();
     assert_eq!(disk.list().unwrap().last(), Some(&"vote".to_owned()));
-    assert!(!disk.list().unwrap().contains(&segment(4)) && disk.list().unwrap().contains(&segment(3)));
+    assert!(
+        !disk.list().unwrap().contains(&segment_file_name(4))
+            && disk.list().unwrap().contains(&segment_file_name(3))
+    );
 }
 
 #[test]
 fn has_log_is_true_after_the_first_open() {
     let disk = MemoryDisk::new();
     assert!(!has_log(&disk).unwrap());
-    drop(opened(&disk).unwrap());
+    drop(open_log(&disk).unwrap());
     assert!(has_log(&disk).unwrap());
-    assert_eq!(truncated(&disk).committed().unwrap(), EntryId::start(&identity().cluster));
+    assert_eq!(
+        open_restorer(&disk).last_committed_entry().unwrap(),
+        EntryId::before_first_entry(&identity().cluster)
+    );
 }

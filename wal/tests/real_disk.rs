@@ -202,7 +202,7 @@ fn cold_read_loads_only_the_pages_of_its_header_and_its_range() {
     let disk_bytes_for = |index| {
         let before = thread_read_bytes();
         let part = 600_000..600_100;
-        let read = || log.read_range(index, part.clone(), ReadBlockingPolicy::Never);
+        let read = || log.read_data_range(index, part.clone(), ReadBlockingPolicy::Never);
         assert!(matches!(read(), Err(ReadError::NotInMemory { .. })));
         PrefetchTask::run_all(&[log.prefetch_task(index, part.clone())]);
         assert_eq!(read().unwrap(), [7; 100][..]);
@@ -247,8 +247,8 @@ fn identity_and_genesis_are_written_once() {
 
     assert_eq!(Checkpoint::load_latest(&disk).unwrap(), None);
     let sections = vec![FileSection::new(1, Bytes::from_static(b"members"))];
-    let genesis = Checkpoint { index: 0, term: 0, chain: 17, sections };
-    let later = Checkpoint { index: 30, term: 2, chain: 99, sections: Vec::new() };
+    let genesis = Checkpoint { index: 0, term: 0, chained_crc: 17, sections };
+    let later = Checkpoint { index: 30, term: 2, chained_crc: 99, sections: Vec::new() };
     genesis.save(&disk, &IoPriority::high()).unwrap();
     assert_eq!(Checkpoint::load_latest(&disk).unwrap(), Some(genesis));
     later.save(&disk, &IoPriority::high()).unwrap();

@@ -10,13 +10,13 @@ use sequor_wal::{
 
 use crate::{
     harness,
-    harness::{Harness, all_entries, entry, identity, segment, small_settings},
+    harness::{Harness, all_entries, entry, identity, segment_file_name, small_settings},
 };
 
 /// Another broker with the same log. Counts the entries that it serves.
 struct Peer {
     log: Log,
-    served: u64,
+    served_entries: u64,
 }
 
 impl RepairSource for Peer {
@@ -25,39 +25,39 @@ impl RepairSource for Peer {
         // Serve only a few entries per call.
         let to = (first + 3).min(gap.last_entry.index + 1);
         let entries = self.log.entries(first, to, u64::MAX).map_err(io::Error::other)?;
-        self.served += entries.len() as u64;
+        self.served_entries += entries.len() as u64;
         Ok(entries)
     }
 }
 
 /// Returns a log of five segments. A later leader has replaced some entries, and the hidden entries fill a whole
 /// segment.
-fn log() -> Harness {
+fn five_segment_log() -> Harness {
     let mut harness = Harness::new();
     for n in 0..20 {
-        harness.put(1, format!("entry {}", n + 1));
+        harness.append_synced(1, format!("entry {}", n + 1));
     }
-    harness.log.set_commit(10);
+    harness.log.set_commit_index(10);
     harness.advance_term(2);
     harness.log.append(vec![entry(12, 2, "another entry 12")]).unwrap();
     harness.flush().unwrap();
     for n in 0..20 {
-        let index = harness.put(2 + n / 10, vec![n as u8; 100 + 30 * n as usize]);
-        harness.log.set_commit(index);
+        let index = harness.append_synced(2 + n / 10, vec![n as u8; 100 + 30 * n as usize]);
+        harness.log.set_commit_index(index);
     }
-    harness.sync_marker();
+    harness.write_sync_marker();
     harness
 }
 
 fn peer(harness: &Harness) -> Peer {
-    Peer { log: Harness::open(harness.disk.durable_copy(), small_settings()).unwrap().log, served: 0 }
+    Peer { log: Harness::open(harness.disk.durable_copy(), small_settings()).unwrap().log, served_entries: 0 }
 }
 
-fn opened(disk: &MemoryDisk) -> Result<Log, CorruptionDetails> {
-    opened_after(start(), disk)
+fn open_log(disk: &MemoryDisk) -> Result<Log, CorruptionDetails> {
+    open_log_after(initial_entry_id(), disk)
 }
 
-fn opened_after(state: EntryId, disk: &MemoryDisk) -> Result<Log, CorruptionDetails> {
+fn open_log_after(state: EntryId, disk: &MemoryDisk) -> Result<Log, CorruptionDetails> {
     match open_trimmed(state, Arc::new(disk.clone()), &identity(), small_settings(), |_, _| {}) {
         Ok(RecoveredLog { log, .. }) => Ok(log),
         Err(OpenError::Corrupt(corruption)) => Err(corruption),
@@ -65,13 +65,13 @@ fn opened_after(state: EntryId, disk: &MemoryDisk) -> Result<Log, CorruptionDeta
     }
 }
 
-fn start() -> EntryId {
-    EntryId::start(&harness::CLUSTER)
+fn initial_entry_id() -> EntryId {
+    EntryId::before_first_entry(&harness::CLUSTER)
 }
 
 /// Repairs each segment that recovery rejects, until the log opens.
 fn repair_all(disk: &MemoryDisk, source: &mut dyn RepairSource) -> Result<Log, RepairError> {
-    repair_all_after(start(), disk, source)
+    repair_all_after(initial_entry_id(), disk, source)
 }
 
 fn repair_all_after(
@@ -80,39 +80,39 @@ fn repair_all_after(
     source: &mut dyn RepairSource,
 ) -> Result<Log, RepairError> {
     for _ in 0..10 {
-        match opened_after(state, disk) {
+        match open_log_after(state, disk) {
             Ok(log) => return Ok(log),
             Err(corruption) => {
-                RepairPlan::plan(disk, &identity(), state, &corruption.file)?.write(disk, source)?;
+                RepairPlan::for_segment(disk, &identity(), state, &corruption.file)?.execute(disk, source)?;
             }
         }
     }
-    panic!("the log is still corrupt: {:?}", opened(disk));
+    panic!("the log is still corrupt: {:?}", open_log(disk));
 }
 
 #[test]
 fn loss_of_any_sector_is_repaired() {
-    let harness = log();
+    let harness = five_segment_log();
     // The old entries must be repaired even if there is a later checkpoint.
-    for state in [start(), harness.log.position(25).unwrap().unwrap()] {
-        lose_any_sector(&harness, state);
+    for state in [initial_entry_id(), harness.log.entry_id(25).unwrap().unwrap()] {
+        check_repair_of_each_sector(&harness, state);
     }
 }
 
-fn lose_any_sector(harness: &Harness, state: EntryId) {
+fn check_repair_of_each_sector(harness: &Harness, state: EntryId) {
     let (original, mut peer) = (all_entries(&harness.log), peer(harness));
     let intact = harness.disk.durable_copy();
     let mut repaired = 0;
-    for name in harness.segments() {
-        let image = harness.image(&name);
+    for name in harness.segment_names() {
+        let image = harness.file_content(&name);
         for at in (0..image.len()).step_by(512).filter(|at| image[*at..*at + 512] != [0; 512]) {
             for lose in [true, false] {
                 let disk = intact.durable_copy();
                 match lose {
                     true => disk.overwrite(&name, at as u64, &[0; 512]),
-                    false => disk.flip(&name, at as u64 + 100, 2),
+                    false => disk.flip_bit(&name, at as u64 + 100, 2),
                 }
-                if let Ok(log) = opened_after(state, &disk) {
+                if let Ok(log) = open_log_after(state, &disk) {
                     // The fault hit only hidden entries or padding.
                     assert_eq!(
                         all_entries(&log),
@@ -122,15 +122,15 @@ fn lose_any_sector(harness: &Harness, state: EntryId) {
                     );
                     continue;
                 }
-                peer.served = 0;
+                peer.served_entries = 0;
                 let log = repair_all_after(state, &disk, &mut peer)
                     .unwrap_or_else(|error| panic!("byte {at} of {name}, {lose}: {error}"));
                 assert_eq!(all_entries(&log), original, "byte {at} of {name}");
                 // Losing a truncation block also loses its predecessor's position, so more entries must be fetched.
                 assert!(
-                    peer.served <= if at == 512 { 12 } else { 1 },
+                    peer.served_entries <= if at == 512 { 12 } else { 1 },
                     "{}, byte {at} of {name}",
-                    peer.served
+                    peer.served_entries
                 );
                 repaired += 1;
             }
@@ -141,15 +141,15 @@ fn lose_any_sector(harness: &Harness, state: EntryId) {
 
 #[test]
 fn flipped_bit_in_any_byte_of_a_header_is_repaired() {
-    let harness = log();
+    let harness = five_segment_log();
     let original = all_entries(&harness.log);
     let mut peer = peer(&harness);
-    for name in harness.segments() {
-        let image = harness.image(&name);
+    for name in harness.segment_names() {
+        let image = harness.file_content(&name);
         let sectors = (512..image.len()).step_by(512).filter(|at| image[*at..*at + 512] != [0; 512]);
         for at in sectors.flat_map(|sector| sector..sector + 96) {
             let disk = harness.disk.durable_copy();
-            disk.flip(&name, at as u64, 0);
+            disk.flip_bit(&name, at as u64, 0);
             let log =
                 repair_all(&disk, &mut peer).unwrap_or_else(|error| panic!("byte {at} of {name}: {error}"));
             assert_eq!(all_entries(&log), original, "byte {at} of {name}");
@@ -161,24 +161,25 @@ fn flipped_bit_in_any_byte_of_a_header_is_repaired() {
 fn later_block_at_the_start_of_a_segment_is_not_taken_for_its_first() {
     let mut harness = Harness::new();
     for _ in 0..30 {
-        let index = harness.put(1, "one sector");
-        harness.log.set_commit(index);
+        let index = harness.append_synced(1, "one sector");
+        harness.log.set_commit_index(index);
     }
     let disk = harness.disk.durable_copy();
-    disk.overwrite(&segment(2), 512, &harness.image(&segment(2))[1536..2048]);
-    let plan = RepairPlan::plan(&disk, &identity(), start(), &segment(2)).unwrap();
-    plan.write(&disk, &mut peer(&harness)).unwrap();
-    assert_eq!(all_entries(&opened(&disk).unwrap()), all_entries(&harness.log));
+    disk.overwrite(&segment_file_name(2), 512, &harness.file_content(&segment_file_name(2))[1536..2048]);
+    let plan =
+        RepairPlan::for_segment(&disk, &identity(), initial_entry_id(), &segment_file_name(2)).unwrap();
+    plan.execute(&disk, &mut peer(&harness)).unwrap();
+    assert_eq!(all_entries(&open_log(&disk).unwrap()), all_entries(&harness.log));
 }
 
 #[test]
 fn loss_of_whole_segments_is_repaired() {
-    let harness = log();
+    let harness = five_segment_log();
     let (original, mut peer) = (all_entries(&harness.log), peer(&harness));
     for lost in [[1, 1], [2, 2], [4, 4], [5, 6], [1, 3]] {
         let disk = harness.disk.durable_copy();
         for id in lost {
-            drop(disk.remove(&segment(id)));
+            drop(disk.remove(&segment_file_name(id)));
         }
         let log = repair_all(&disk, &mut peer).unwrap_or_else(|error| panic!("{lost:?}: {error}"));
         assert_eq!(all_entries(&log), original, "{lost:?}");
@@ -199,41 +200,41 @@ impl RepairSource for PeerDisks<'_> {
 fn replicas_corrupt_in_different_places_repair_each_other() {
     let mut harness = Harness::new();
     for n in 0..30 {
-        let index = harness.put(1 + n / 10, vec![n as u8; 100]);
-        harness.log.set_commit(index);
+        let index = harness.append_synced(1 + n / 10, vec![n as u8; 100]);
+        harness.log.set_commit_index(index);
     }
-    harness.sync_marker();
+    harness.write_sync_marker();
     let original = all_entries(&harness.log);
     let disks = [(); 3].map(|()| harness.disk.durable_copy());
-    let used = u64::try_from(harness.segments().len()).unwrap() - 3;
+    let used = u64::try_from(harness.segment_names().len()).unwrap() - 3;
     for id in 1..=used {
         for (n, disk) in disks.iter().enumerate() {
-            disk.overwrite(&segment(id), 512 * (1 + 2 * n as u64), &[0; 512]);
+            disk.overwrite(&segment_file_name(id), 512 * (1 + 2 * n as u64), &[0; 512]);
         }
     }
     for repaired in &disks {
-        assert!(opened(repaired).is_err());
+        assert!(open_log(repaired).is_err());
         let (image, others) = (repaired.durable_copy(), disks.each_ref().map(MemoryDisk::durable_copy));
         assert_eq!(all_entries(&repair_all(&image, &mut PeerDisks(&others)).unwrap()), original);
     }
     // Destroy the last valid copy of one entry.
-    disks.iter().for_each(|disk| disk.overwrite(&segment(1), 512 * 2, &[0; 512]));
+    disks.iter().for_each(|disk| disk.overwrite(&segment_file_name(1), 512 * 2, &[0; 512]));
     let error = repair_all(&disks[0], &mut PeerDisks(&disks)).unwrap_err();
     assert!(matches!(error, RepairError::Source { index: 2, .. }), "{error}");
 }
 
 #[test]
 fn repaired_log_accepts_appends() {
-    let harness = log();
+    let harness = five_segment_log();
     let mut peer = peer(&harness);
-    let last = harness.segments().len() as u64 - 2;
+    let last = harness.segment_names().len() as u64 - 2;
     for id in [1, last - 1, last] {
         let disk = harness.disk.durable_copy();
-        disk.flip(&segment(id), 512 + 70, 1);
+        disk.flip_bit(&segment_file_name(id), 512 + 70, 1);
         repair_all(&disk, &mut peer).unwrap();
         let mut repaired = Harness::open(disk, small_settings()).unwrap();
         for _ in 0..10 {
-            repaired.put(9, "one more");
+            repaired.append_synced(9, "one more");
         }
         let original = all_entries(&repaired.log);
         assert_eq!(all_entries(&repaired.restart().unwrap().log), original);
@@ -249,24 +250,24 @@ fn next_random(state: &mut u64, below: usize) -> usize {
 /// Corruption of a repaired segment must never be mistaken for a torn write.
 #[test]
 fn repaired_segment_can_be_corrupted_and_repaired_again() {
-    let harness = log();
+    let harness = five_segment_log();
     let (original, mut peer, disk) = (all_entries(&harness.log), peer(&harness), harness.disk.durable_copy());
     let (mut random, mut repairs) = (1, 0);
     for round in 0..500 {
         let used = disk.list().unwrap().into_iter().filter(|name| name.starts_with("segment-"));
         let written = used.flat_map(|name| {
-            let image = disk.image(&name).unwrap();
+            let image = disk.file_content(&name).unwrap();
             let bytes = (512..image.len()).filter(|at| image[*at] != 0).collect::<Vec<_>>();
             bytes.into_iter().map(move |at| (name.clone(), at as u64))
         });
         let written: Vec<_> = written.collect();
         let (name, at) = &written[next_random(&mut random, written.len())];
-        disk.flip(name, *at, u8::try_from(next_random(&mut random, 8)).unwrap());
-        repairs += u32::from(opened(&disk).is_err());
+        disk.flip_bit(name, *at, u8::try_from(next_random(&mut random, 8)).unwrap());
+        repairs += u32::from(open_log(&disk).is_err());
         let mut log = repair_all(&disk, &mut peer)
             .unwrap_or_else(|error| panic!("round {round}, byte {at} of {name}: {error}"));
         assert_eq!(all_entries(&log), original, "round {round}, byte {at} of {name}");
-        assert!(log.commit() + 1 >= log.last_index(), "round {round}: {}", log.commit());
+        assert!(log.commit_index() + 1 >= log.last_index(), "round {round}: {}", log.commit_index());
         // Request a sync marker, as a broker does soon after it starts.
         log.request_sync_marker();
         assert!(log.flush().unwrap());
@@ -276,33 +277,35 @@ fn repaired_segment_can_be_corrupted_and_repaired_again() {
 
 #[test]
 fn crash_during_repair_leaves_the_old_or_the_new_segment() {
-    let harness = log();
+    let harness = five_segment_log();
     let (original, mut peer) = (all_entries(&harness.log), peer(&harness));
-    harness.disk.flip(&segment(2), 512 + 70, 1);
+    harness.disk.flip_bit(&segment_file_name(2), 512 + 70, 1);
     let corrupted = harness.disk.durable_copy();
-    let plan = |disk: &MemoryDisk| RepairPlan::plan(disk, &identity(), start(), &segment(2));
-    let before = corrupted.total();
-    plan(&corrupted).unwrap().write(&corrupted, &mut peer).unwrap();
-    let after = corrupted.total();
+    let plan = |disk: &MemoryDisk| {
+        RepairPlan::for_segment(disk, &identity(), initial_entry_id(), &segment_file_name(2))
+    };
+    let before = corrupted.total_counters();
+    plan(&corrupted).unwrap().execute(&corrupted, &mut peer).unwrap();
+    let after = corrupted.total_counters();
     let faults = (after.writes - before.writes) + (after.syncs - before.syncs);
     assert!(faults > 5);
     for n in 1..=faults {
         for seed in 0..6 {
             let disk = harness.disk.durable_copy();
             if n <= after.writes - before.writes {
-                disk.fail_write(n);
+                disk.fail_nth_write(n);
             } else {
-                disk.fail_sync(n - (after.writes - before.writes));
+                disk.fail_nth_sync(n - (after.writes - before.writes));
             }
-            let result = plan(&disk).unwrap().write(&disk, &mut peer);
+            let result = plan(&disk).unwrap().execute(&disk, &mut peer);
             assert!(matches!(result, Err(RepairError::Write(_))), "{result:?}");
             disk.crash(seed);
-            if let Ok(log) = opened(&disk) {
+            if let Ok(log) = open_log(&disk) {
                 assert_eq!(all_entries(&log), original);
             }
             assert_eq!(all_entries(&repair_all(&disk, &mut peer).unwrap()), original);
             disk.crash(seed);
-            assert_eq!(all_entries(&opened(&disk).unwrap()), original, "the repair is durable");
+            assert_eq!(all_entries(&open_log(&disk).unwrap()), original, "the repair is durable");
         }
     }
 }
@@ -310,26 +313,31 @@ fn crash_during_repair_leaves_the_old_or_the_new_segment() {
 /// The repair must also work if the caller's checkpoint is later than the corrupt segment.
 #[test]
 fn first_block_is_repaired_even_with_a_later_checkpoint() {
-    let harness = log();
+    let harness = five_segment_log();
     let (original, mut peer, state) =
-        (all_entries(&harness.log), peer(&harness), harness.log.position(25).unwrap().unwrap());
+        (all_entries(&harness.log), peer(&harness), harness.log.entry_id(25).unwrap().unwrap());
     for id in [1, 2] {
         let disk = harness.disk.durable_copy();
-        disk.overwrite(&segment(id), 512, &[0; 512]);
-        RepairPlan::plan(&disk, &identity(), state, &segment(id)).unwrap().write(&disk, &mut peer).unwrap();
-        assert_eq!(all_entries(&opened(&disk).unwrap()), original);
+        disk.overwrite(&segment_file_name(id), 512, &[0; 512]);
+        RepairPlan::for_segment(&disk, &identity(), state, &segment_file_name(id))
+            .unwrap()
+            .execute(&disk, &mut peer)
+            .unwrap();
+        assert_eq!(all_entries(&open_log(&disk).unwrap()), original);
     }
 }
 
 #[test]
 fn plan_reports_the_positions_around_each_gap() {
-    let harness = log();
-    let positions = harness::positions(&all_entries(&harness.log));
+    let harness = five_segment_log();
+    let positions = harness::entry_ids(&all_entries(&harness.log));
     let at = |index: usize| positions[index - 1];
     // Each entry has its own sector, and the first sector holds the segment header.
-    harness.disk.flip(&segment(1), 3 * 512 + 95, 1);
-    harness.disk.overwrite(&segment(1), 5 * 512, &[0; 1024]);
-    let repair = RepairPlan::plan(&harness.disk, &identity(), start(), &segment(1)).unwrap();
+    harness.disk.flip_bit(&segment_file_name(1), 3 * 512 + 95, 1);
+    harness.disk.overwrite(&segment_file_name(1), 5 * 512, &[0; 1024]);
+    let repair =
+        RepairPlan::for_segment(&harness.disk, &identity(), initial_entry_id(), &segment_file_name(1))
+            .unwrap();
     let gaps: Vec<MissingEntryRange> = repair.gaps().collect();
     assert_eq!(
         gaps,
@@ -354,15 +362,15 @@ fn repair_rejects_wrong_entries_and_failing_sources() {
             Err(io::ErrorKind::TimedOut.into())
         }
     }
-    let harness = log();
-    harness.disk.flip(&segment(2), 512 + 95, 1);
-    let corrupted = harness.image(&segment(2));
+    let harness = five_segment_log();
+    harness.disk.flip_bit(&segment_file_name(2), 512 + 95, 1);
+    let corrupted = harness.file_content(&segment_file_name(2));
     let error = repair_all(&harness.disk, &mut WrongSource).unwrap_err();
     assert!(matches!(error, RepairError::EntryMismatch { first: 8, last: 8, .. }), "{error}");
     let error = repair_all(&harness.disk, &mut UnreachableSource).unwrap_err();
     assert!(matches!(error, RepairError::Source { index: 8, .. }), "{error}");
-    assert_eq!(harness.image(&segment(2)), corrupted);
-    let error = RepairPlan::plan(&harness.disk, &identity(), start(), "vote").unwrap_err();
+    assert_eq!(harness.file_content(&segment_file_name(2)), corrupted);
+    let error = RepairPlan::for_segment(&harness.disk, &identity(), initial_entry_id(), "vote").unwrap_err();
     assert!(matches!(error, RepairError::NotASegment { .. }), "{error}");
 }
 
@@ -371,20 +379,20 @@ fn repair_rejects_wrong_entries_and_failing_sources() {
 #[test]
 fn repair_source_never_serves_truncated_entries() {
     let mut harness = Harness::new();
-    (1..=6).for_each(|n| _ = harness.put(1, format!("entry {n}")));
+    (1..=6).for_each(|n| _ = harness.append_synced(1, format!("entry {n}")));
     harness.advance_term(2);
     harness.log.append(vec![entry(5, 2, "another entry 5")]).unwrap();
     harness.flush().unwrap();
-    harness.put(2, "another entry 6");
+    harness.append_synced(2, "another entry 6");
     let mut gap = MissingEntryRange {
-        prev_entry: harness.log.position(1).unwrap().unwrap(),
-        last_entry: harness.log.last(),
+        prev_entry: harness.log.entry_id(1).unwrap().unwrap(),
+        last_entry: harness.log.last_entry_id(),
     };
     let mut copied = Vec::new();
     while gap.prev_entry != gap.last_entry {
         let found = read_gap_entries(&harness.disk, gap, usize::MAX).unwrap();
         assert!(!found.is_empty(), "nothing follows entry {}", gap.prev_entry.index);
-        gap.prev_entry = found.iter().fold(gap.prev_entry, EntryId::advance);
+        gap.prev_entry = found.iter().fold(gap.prev_entry, EntryId::successor);
         copied.extend(found);
     }
     assert_eq!(copied, all_entries(&harness.log)[1..]);
@@ -397,10 +405,10 @@ fn long_log() -> Harness {
     let settings = LogSettings { segment_bytes: LONG_SEGMENT_BYTES, ..small_settings() };
     let mut harness = Harness::open(MemoryDisk::new(), settings).unwrap();
     for n in 1..=80 {
-        let index = harness.put(1, vec![n; 15_200]);
-        harness.log.set_commit(index);
+        let index = harness.append_synced(1, vec![n; 15_200]);
+        harness.log.set_commit_index(index);
     }
-    harness.sync_marker();
+    harness.write_sync_marker();
     harness
 }
 
@@ -408,7 +416,7 @@ fn long_log() -> Harness {
 fn sequential_reader_reads_the_log_once() {
     let harness = long_log();
     let before = harness.disk.copied_bytes();
-    let mut reader = SequentialReader::new(&harness.disk, start()).unwrap();
+    let mut reader = SequentialReader::new(&harness.disk, initial_entry_id()).unwrap();
     let entries: Vec<Entry> = (0..80).flat_map(|_| reader.read(&harness.disk, 80, 1)).collect();
     let read = harness.disk.copied_bytes() - before;
     assert_eq!(entries, all_entries(&harness.log));
@@ -419,11 +427,12 @@ fn sequential_reader_reads_the_log_once() {
 fn repair_of_one_entry_reads_no_other_segment() {
     let harness = long_log();
     let disk = harness.disk.durable_copy();
-    disk.flip(&segment(3), 20_000, 0);
+    disk.flip_bit(&segment_file_name(3), 20_000, 0);
     let before = disk.copied_bytes() + harness.disk.copied_bytes();
-    let plan = RepairPlan::plan(&disk, &identity(), start(), &segment(3)).unwrap();
+    let plan =
+        RepairPlan::for_segment(&disk, &identity(), initial_entry_id(), &segment_file_name(3)).unwrap();
     let entries = read_gap_entries(&harness.disk, plan.gaps().next().unwrap(), usize::MAX).unwrap();
-    assert_eq!(plan.write(&disk, &mut entries.into_iter()).unwrap(), 1);
+    assert_eq!(plan.execute(&disk, &mut entries.into_iter()).unwrap(), 1);
     // The corrupt segment, its copy, the new file, and a few first blocks.
     let read = disk.copied_bytes() + harness.disk.copied_bytes() - before;
     assert!(read <= 4 * LONG_SEGMENT_BYTES, "{read} bytes");
@@ -435,11 +444,13 @@ fn repair_can_trim_the_log_at_any_entry_after_the_corrupt_one() {
     for (id, corrupt_index) in [(1, 2), (3, 10)] {
         for index in (corrupt_index..corrupt_index + 8).chain([80]) {
             let disk = harness.disk.durable_copy();
-            disk.flip(&segment(id), 20_000, 0);
-            let mut plan = RepairPlan::plan(&disk, &identity(), start(), &segment(id)).unwrap();
-            plan.trim_to(harness.log.position(index).unwrap().unwrap());
-            plan.write(&disk, &mut Vec::new().into_iter()).unwrap();
-            let log = opened_after(harness.log.last(), &disk).unwrap();
+            disk.flip_bit(&segment_file_name(id), 20_000, 0);
+            let mut plan =
+                RepairPlan::for_segment(&disk, &identity(), initial_entry_id(), &segment_file_name(id))
+                    .unwrap();
+            plan.trim_to(harness.log.entry_id(index).unwrap().unwrap());
+            plan.execute(&disk, &mut Vec::new().into_iter()).unwrap();
+            let log = open_log_after(harness.log.last_entry_id(), &disk).unwrap();
             let rest = |log: &Log| log.entries(index + 1, 81, u64::MAX).unwrap();
             assert_eq!(rest(&log), rest(&harness.log), "trimmed to {index}");
         }
@@ -450,8 +461,8 @@ fn repair_can_trim_the_log_at_any_entry_after_the_corrupt_one() {
 fn log_end_includes_corrupt_entries_and_is_unknown_without_the_newest_segment() {
     let disk = long_log().disk.durable_copy();
     let end = || LogEnd::read(&disk, identity().incarnation.unwrap()).unwrap().map(|end| end.index);
-    disk.flip(&segment(20), 60_000, 0);
+    disk.flip_bit(&segment_file_name(20), 60_000, 0);
     assert_eq!(end(), Some(80));
-    disk.remove(&segment(20)).unwrap();
+    disk.remove(&segment_file_name(20)).unwrap();
     assert_eq!(end(), None);
 }

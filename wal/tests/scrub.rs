@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sequor_wal::{CorruptionDetails, Disk, EntryId, LogSettings, Scrubber, SegmentTable};
 
-use crate::harness::{Harness, entry, segment, small_settings};
+use crate::harness::{Harness, entry, segment_file_name, small_settings};
 
 /// Returns a log of four full segments and a partial fifth. Each block has one entry, and one entry fills most of a
 /// segment.
@@ -12,8 +12,8 @@ fn long_log() -> Harness {
     let mut harness = Harness::new();
     for n in 0..30 {
         let data = if n == 8 { vec![7; 2500] } else { format!("entry {}", n + 1).into() };
-        let index = harness.put(1 + n / 10, data);
-        harness.log.set_commit(index);
+        let index = harness.append_synced(1 + n / 10, data);
+        harness.log.set_commit_index(index);
     }
     harness
 }
@@ -21,7 +21,7 @@ fn long_log() -> Harness {
 fn scrub(harness: &Harness, table: SegmentTable) -> Result<u64, CorruptionDetails> {
     let mut scrub = Scrubber::new(Arc::new(harness.disk.clone()), table);
     let mut chunks = 0;
-    while scrub.step()?.is_some() {
+    while scrub.scrub_next_chunk()?.is_some() {
         chunks += 1;
     }
     Ok(chunks)
@@ -31,22 +31,22 @@ fn scrub(harness: &Harness, table: SegmentTable) -> Result<u64, CorruptionDetail
 fn scrub_detects_bit_flips_in_blocks() {
     let harness = long_log();
     let table = harness.log.segment_table(30);
-    assert!(table.last().index > 20);
+    assert!(table.last_entry().index > 20);
     assert_eq!(scrub(&harness, table.clone()).unwrap(), 4);
-    let intact = harness.image(&segment(2));
+    let intact = harness.file_content(&segment_file_name(2));
     let mut found = 0;
     for at in (512..intact.len()).step_by(13) {
-        harness.disk.flip(&segment(2), at as u64, 3);
+        harness.disk.flip_bit(&segment_file_name(2), at as u64, 3);
         match scrub(&harness, table.clone()) {
             Err(corruption) => {
-                assert_eq!(corruption.file, segment(2));
+                assert_eq!(corruption.file, segment_file_name(2));
                 assert!(corruption.offset <= at as u64);
                 found += 1;
             }
             // The padding between blocks is not verified.
             Ok(_) => assert_eq!(intact[at], 0),
         }
-        harness.disk.flip(&segment(2), at as u64, 3);
+        harness.disk.flip_bit(&segment_file_name(2), at as u64, 3);
     }
     assert!(found > 100, "{found}");
 }
@@ -54,35 +54,35 @@ fn scrub_detects_bit_flips_in_blocks() {
 #[test]
 fn scrub_detects_a_misplaced_block_and_a_missing_segment() {
     let harness = long_log();
-    let (table, second) = (harness.log.segment_table(30), harness.image(&segment(2)));
-    harness.disk.overwrite(&segment(3), 512, &second[512..1024]);
-    assert_eq!(scrub(&harness, table.clone()).unwrap_err().file, segment(3));
-    harness.disk.remove(&segment(2)).unwrap();
-    assert_eq!(scrub(&harness, table).unwrap_err().file, segment(2));
+    let (table, second) = (harness.log.segment_table(30), harness.file_content(&segment_file_name(2)));
+    harness.disk.overwrite(&segment_file_name(3), 512, &second[512..1024]);
+    assert_eq!(scrub(&harness, table.clone()).unwrap_err().file, segment_file_name(3));
+    harness.disk.remove(&segment_file_name(2)).unwrap();
+    assert_eq!(scrub(&harness, table).unwrap_err().file, segment_file_name(2));
 }
 
 #[test]
 fn scrub_skips_truncated_entries_and_trimmed_segments() {
     let mut harness = Harness::new();
     for n in 0..10 {
-        harness.put(1, format!("entry {}", n + 1));
+        harness.append_synced(1, format!("entry {}", n + 1));
     }
-    harness.log.set_commit(9);
+    harness.log.set_commit_index(9);
     harness.advance_term(2);
     harness.log.append(vec![entry(10, 2, "another entry 10")]).unwrap();
     harness.flush().unwrap();
     for _ in 0..20 {
-        let index = harness.put(2, "one more");
-        harness.log.set_commit(index);
+        let index = harness.append_synced(2, "one more");
+        harness.log.set_commit_index(index);
     }
     let table = harness.log.segment_table(u64::MAX);
     // The hidden entry 10 is in the third block of the second segment.
-    harness.disk.flip(&segment(2), 3 * 512 + 70, 0);
+    harness.disk.flip_bit(&segment_file_name(2), 3 * 512 + 70, 0);
     scrub(&harness, table.clone()).unwrap();
-    harness.disk.flip(&segment(2), 2 * 512 + 70, 0);
-    assert_eq!(scrub(&harness, table.clone()).unwrap_err().file, segment(2));
+    harness.disk.flip_bit(&segment_file_name(2), 2 * 512 + 70, 0);
+    assert_eq!(scrub(&harness, table.clone()).unwrap_err().file, segment_file_name(2));
 
-    let position = |index| harness.log.position(index).unwrap().unwrap();
+    let position = |index| harness.log.entry_id(index).unwrap().unwrap();
     let EntryId { index, .. } = position(20);
     harness.log.drop_segments_before(index).unwrap().run().unwrap();
     scrub(&harness, table).unwrap();
@@ -96,19 +96,19 @@ fn a_log_scrubs_all_but_its_last_blocks() {
     )
     .unwrap();
     let scrub = |harness: &Harness| {
-        let mut scrub = harness.log.scrub();
-        while scrub.step()?.is_some() {}
+        let mut scrub = harness.log.scrubber();
+        while scrub.scrub_next_chunk()?.is_some() {}
         Ok::<_, CorruptionDetails>(())
     };
     scrub(&harness).unwrap();
-    (0..100).for_each(|n| _ = harness.put(1, vec![n; 1000]));
+    (0..100).for_each(|n| _ = harness.append_synced(1, vec![n; 1000]));
     scrub(&harness).unwrap();
     // Every block that recovery could not mistake for a torn write is verified. The first segment has 42 blocks.
     let found = (0..84).filter(|block| {
-        let (file, at) = (segment(1 + block / 42), 512 + block % 42 * 1536 + 200);
-        harness.disk.flip(&file, at, 1);
+        let (file, at) = (segment_file_name(1 + block / 42), 512 + block % 42 * 1536 + 200);
+        harness.disk.flip_bit(&file, at, 1);
         let found = scrub(&harness).is_err_and(|corruption| corruption.file == file);
-        harness.disk.flip(&file, at, 1);
+        harness.disk.flip_bit(&file, at, 1);
         found
     });
     assert_eq!(found.count(), 84);
@@ -120,12 +120,12 @@ fn block_larger_than_a_chunk_is_verified_completely() {
     let settings = LogSettings { segment_bytes: 8 << 20, block_bytes_max: 4 << 20, ..small_settings() };
     let mut harness = Harness::open(sequor_wal::disk::memory::MemoryDisk::new(), settings).unwrap();
     for n in 0..8 {
-        let index = harness.put(1, vec![n; 1_500_001]);
-        harness.log.set_commit(index);
+        let index = harness.append_synced(1, vec![n; 1_500_001]);
+        harness.log.set_commit_index(index);
     }
     let table = harness.log.segment_table(u64::MAX);
-    assert!(table.last().index > 4);
+    assert!(table.last_entry().index > 4);
     scrub(&harness, table.clone()).unwrap();
-    harness.disk.flip(&segment(1), 4_000_000, 3);
-    assert_eq!(scrub(&harness, table).unwrap_err().file, segment(1));
+    harness.disk.flip_bit(&segment_file_name(1), 4_000_000, 3);
+    assert_eq!(scrub(&harness, table).unwrap_err().file, segment_file_name(1));
 }

@@ -8,45 +8,45 @@ use sequor_wal::{
     open_trimmed, snapshot_install,
 };
 
-use crate::harness::{Harness, entry, identity, positions, small_settings};
+use crate::harness::{Harness, entry, entry_ids, identity, small_settings};
 
 /// The position after which the received log starts.
-const BEFORE: EntryId = EntryId { index: 100, term: 2, chain: 7 };
+const BEFORE: EntryId = EntryId { index: 100, term: 2, chained_crc: 7 };
 
 /// Stages a log and a checkpoint as if they came from another broker. Returns the checkpoint's position.
-fn receive(disk: &Arc<dyn Disk>) -> Result<EntryId, SyncError> {
-    let incoming = snapshot_install::incoming(disk);
+fn stage_snapshot(disk: &Arc<dyn Disk>) -> Result<EntryId, SyncError> {
+    let incoming = snapshot_install::staging_area(disk);
     let opened = open_trimmed(BEFORE, Arc::clone(&incoming), &identity(), small_settings(), |_, _| {});
     let mut log = opened.unwrap().log;
     log.append((101..=120).map(|index| entry(index, 3, format!("received {index}"))).collect()).unwrap();
-    while log.durable() < 120 {
+    while log.durable_index() < 120 {
         while let Some(task) = log.poll_preallocate() {
             log.handle_preallocated(task.run()?);
         }
         let task = log.poll_write().expect("a spare segment is ready");
         log.handle_synced(task.run()?);
     }
-    let EntryId { index, term, chain } = log.last();
+    let EntryId { index, term, chained_crc } = log.last_entry_id();
     let sections = vec![FileSection::new(1, Bytes::from_static(b"received"))];
-    Checkpoint { index, term, chain, sections }.save(&*incoming, &IoPriority::high()).unwrap();
-    Ok(log.last())
+    Checkpoint { index, term, chained_crc, sections }.save(&*incoming, &IoPriority::high()).unwrap();
+    Ok(log.last_entry_id())
 }
 
 /// Returns a disk with its own log and checkpoint, and a staged snapshot.
 fn disk_with_staged_snapshot() -> (MemoryDisk, Arc<dyn Disk>, EntryId) {
     let mut harness = Harness::new();
-    (0..20).for_each(|n| _ = harness.put(1, format!("own {n}")));
+    (0..20).for_each(|n| _ = harness.append_synced(1, format!("own {n}")));
     for index in [0, 5] {
-        Checkpoint { index, term: 1, chain: 0, sections: Vec::new() }
+        Checkpoint { index, term: 1, chained_crc: 0, sections: Vec::new() }
             .save(&harness.disk, &IoPriority::high())
             .unwrap();
     }
     let disk: Arc<dyn Disk> = Arc::new(harness.disk.clone());
-    let state = receive(&disk).unwrap();
+    let state = stage_snapshot(&disk).unwrap();
     (harness.disk, disk, state)
 }
 
-fn opened(disk: &Arc<dyn Disk>, state: EntryId) -> Log {
+fn open_log(disk: &Arc<dyn Disk>, state: EntryId) -> Log {
     open_trimmed(state, Arc::clone(disk), &identity(), small_settings(), |_, _| {}).unwrap().log
 }
 
@@ -56,7 +56,7 @@ fn committed_installation_completes_after_a_crash_at_any_step() {
     for failing in 1.. {
         let (memory, disk, state) = disk_with_staged_snapshot();
         snapshot_install::commit(&*disk).unwrap();
-        memory.fail_sync(failing);
+        memory.fail_nth_sync(failing);
         let is_done = snapshot_install::finish(&disk).is_ok();
         memory.crash(failing);
         if !is_done {
@@ -66,8 +66,8 @@ fn committed_installation_completes_after_a_crash_at_any_step() {
             );
         }
         assert_eq!(Checkpoint::list(&*disk).unwrap(), [120, 0], "the genesis stays");
-        let mut log = opened(&disk, state);
-        assert_eq!((log.first_index(), log.last()), (101, state));
+        let mut log = open_log(&disk, state);
+        assert_eq!((log.first_index(), log.last_entry_id()), (101, state));
         assert_eq!(log.entry(110).unwrap().data, "received 110");
         log.append(vec![entry(121, 3, "the next one")]).unwrap();
         assert!(!disk.list().unwrap().iter().any(|name| name.starts_with("incoming-")));
@@ -81,11 +81,14 @@ fn committed_installation_completes_after_a_crash_at_any_step() {
 #[test]
 fn uncommitted_snapshot_is_discarded() {
     let (memory, disk, _) = disk_with_staged_snapshot();
-    memory.kill();
+    memory.simulate_process_kill();
     assert!(!snapshot_install::finish(&disk).unwrap());
-    snapshot_install::discard(&disk).unwrap();
+    snapshot_install::discard_staged_files(&disk).unwrap();
     assert!(!disk.list().unwrap().iter().any(|name| name.starts_with("incoming-")));
-    let own = opened(&disk, EntryId::start(&identity().cluster));
+    let own = open_log(&disk, EntryId::before_first_entry(&identity().cluster));
     let entries = own.entries(1, 21, u64::MAX).unwrap();
-    assert_eq!((entries[0].data.clone(), positions(&entries)[19]), (Bytes::from("own 0"), own.last()));
+    assert_eq!(
+        (entries[0].data.clone(), entry_ids(&entries)[19]),
+        (Bytes::from("own 0"), own.last_entry_id())
+    );
 }

@@ -17,7 +17,7 @@ use clap::ValueHint;
 use sequor_cli::{
     bench_report::{self, PAGE_FILE, host_info::HostInfo},
     local_cluster::{
-        load_generator::batch,
+        load_generator::build_batch,
         network_latency::{NetworkLatency, parse_rtt},
         work_dir::WorkDir,
     },
@@ -118,7 +118,7 @@ pub(super) struct AppendArgs {
     dir: Option<PathBuf>,
 
     /// Set a configuration key of the brokers. Can be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::admin::serve::parse_assignment)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::admin::serve::parse_config_override)]
     set: Vec<(String, String)>,
 
     /// How to print the results.
@@ -134,7 +134,7 @@ pub(super) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
     if let Some(mut sweep_results) =
         sweep_results.filter(|sweep_results| result.is_ok() || !sweep_results.results.is_empty())
     {
-        sweep_results.analyze(result.is_ok());
+        sweep_results.derive_advice_and_warnings(result.is_ok());
         let printed = print_results(&args, &sweep_results);
         return result.and(printed);
     }
@@ -147,21 +147,22 @@ fn print_results(args: &AppendArgs, sweep_results: &SweepResults) -> Result<(), 
         sweep_results.warnings.iter().for_each(|warning| print_line(warning));
     }
     buffered_stdout::print_best_effort(&match args.output {
-        ResultFormat::Table => sweep_results.text(),
+        ResultFormat::Table => sweep_results.to_text(),
         ResultFormat::Json => {
             serde_json::to_string(sweep_results).expect("the results serialize to JSON") + "\n"
         }
-        ResultFormat::Csv => append_result::csv(&sweep_results.results),
+        ResultFormat::Csv => append_result::format_csv(&sweep_results.results),
     })?;
     if let Some(dir) = &args.report {
-        let path = bench_report::write(dir, PAGE_FILE, &report::append_page(sweep_results))?;
+        let path =
+            bench_report::write_report_file(dir, PAGE_FILE, &report::render_append_report(sweep_results))?;
         buffered_stdout::print_best_effort(&match args.output {
             ResultFormat::Table => format!("\nWrote the report to {}\n", sanitize_path(&path)),
             ResultFormat::Json | ResultFormat::Csv => String::new(),
         })?;
     }
     match sweep_results.results.iter().all(|outcome| outcome.requests == 0) {
-        true => Err(CliExitCode::Unreachable.because(
+        true => Err(CliExitCode::Unreachable.with_message(
             "no request completed in any window: measure for longer (--seconds), or reduce the load",
         )),
         false => Ok(()),
@@ -174,15 +175,15 @@ async fn run_sweep(
     global: &GlobalArgs,
     sweep_results: &mut Option<SweepResults>,
 ) -> Result<(), CliError> {
-    let (sweep, skipped) = sweep(args)?;
-    args.report.as_deref().map(bench_report::prepare).transpose()?;
+    let (sweep, skipped) = plan_sweep(args)?;
+    args.report.as_deref().map(bench_report::prepare_report_dir).transpose()?;
     let work_dir = create_work_dir(args.dir.as_ref())?;
     let machine = HostInfo::read((!args.existing).then(|| work_dir.path()));
-    let mut progress = SweepProgress::new(sweep.count());
+    let mut progress = SweepProgress::new(sweep.measurement_count());
     machine.warnings().iter().chain(&skipped).for_each(|warning| progress.print(warning));
     let mut limits = None;
     if args.raw_limits || args.report.is_some() {
-        progress.start("measuring the limits of disk, QUIC and memory");
+        progress.show_activity("measuring the limits of disk, QUIC and memory");
         let dir = work_dir.path().to_path_buf();
         let measured = tokio::task::spawn_blocking(move || HardwareLimits::measure(&dir)).await;
         let measured: Result<_, CliError> =
@@ -208,7 +209,7 @@ async fn run_sweep(
 }
 
 /// Returns the combinations that can be measured, and a reason for each one that is skipped.
-fn sweep(args: &AppendArgs) -> Result<(ParameterSweep, Vec<String>), CliError> {
+fn plan_sweep(args: &AppendArgs) -> Result<(ParameterSweep, Vec<String>), CliError> {
     let modes: Vec<_> = match args.rate.is_empty() {
         true => args.in_flight.iter().copied().map(LoadMode::InFlight).collect(),
         false => args.rate.iter().copied().map(LoadMode::Rate).collect(),
@@ -218,7 +219,7 @@ fn sweep(args: &AppendArgs) -> Result<(ParameterSweep, Vec<String>), CliError> {
     let latencies: Vec<_> = args.rtt.iter().map(latency).collect();
     let mut sweep = ParameterSweep::new((&args.brokers, &latencies), (&args.size, &args.batch), &modes);
     let (mut skipped, mut last) = (Vec::new(), None);
-    sweep.points.retain(|point| match batch(point.batch, point.size) {
+    sweep.points.retain(|point| match build_batch(point.batch_records, point.record_bytes) {
         Ok(_) => true,
         Err(error) => {
             skipped.push(format!("skipped: {error}"));
@@ -257,19 +258,23 @@ async fn measure_setup(
             Some(target) => target,
             None => {
                 log_bytes = 0;
-                progress.start("starting a cluster");
-                start(args, global, work_dir, setup, progress).await?
+                progress.show_activity("starting a cluster");
+                start_cluster(args, global, work_dir, setup, progress).await?
             }
         };
-        progress.start(&AppendBenchResult::title(point));
+        progress.show_activity(&AppendBenchResult::load_title(point));
         let length = Duration::from_secs(args.seconds);
         let trial = TrialResult::run(&mut at, point, length, progress, |window| {
             LoadMeter::new(window, point.load_mode)
         })
         .await?;
         let outcome = AppendBenchResult::new(&at, point, length, &trial);
-        progress.end(&format!("{}: {}", AppendBenchResult::title(point), outcome.summary()));
-        log_bytes += outcome.records * point.size;
+        progress.finish_measurement(&format!(
+            "{}: {}",
+            AppendBenchResult::load_title(point),
+            outcome.summary()
+        ));
+        log_bytes += outcome.records * point.record_bytes;
         results.push(outcome);
         target = Some(at);
     }
@@ -279,7 +284,7 @@ async fn measure_setup(
     Ok(())
 }
 
-async fn start(
+async fn start_cluster(
     args: &AppendArgs,
     global: &GlobalArgs,
     work_dir: &WorkDir,
@@ -287,7 +292,7 @@ async fn start(
     progress: &SweepProgress,
 ) -> Result<ClusterUnderTest, CliError> {
     if args.existing {
-        return ClusterUnderTest::existing(global).await;
+        return ClusterUnderTest::connect_to_existing(global).await;
     }
     ClusterUnderTest::start(work_dir, *setup, &args.set, (global, progress)).await
 }

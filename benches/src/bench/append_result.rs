@@ -103,7 +103,12 @@ impl AppendBenchResult {
         target: &ClusterUnderTest,
         point: &SweepPoint,
         length: Duration,
-        TrialResult { recorder: meter, unsent, resource_usage: costs, proxy_overflow_drops: overflowed }: &TrialResult<LoadMeter>,
+        TrialResult {
+            recorder: meter,
+            unsent_requests,
+            resource_usage: costs,
+            proxy_overflow_drops: overflowed,
+        }: &TrialResult<LoadMeter>,
     ) -> Self {
         let seconds = length.as_secs_f64();
         let per_s = |count: u64| (meter.requests() > 0).then(|| count as f64 / seconds);
@@ -112,37 +117,37 @@ impl AppendBenchResult {
             LoadMode::Rate(rate) => ("open", None, Some(rate)),
         };
         Self {
-            brokers: target.setup.brokers,
+            brokers: target.setup.broker_count,
             rtt_us: target.rtt_us(),
             client_rtt_us: target.client_rtt_us(),
             heartbeat_ms: target.timeouts().map(|timing| timing.heartbeat_ms),
             election_ms: target.timeouts().map(|timing| timing.election_ms),
             mode,
-            batch: point.batch,
+            batch: point.batch_records,
             in_flight,
             rate,
-            size: point.size,
+            size: point.record_bytes,
             seconds,
             requests: meter.requests(),
             records: meter.records(),
             requests_per_s: per_s(meter.requests()),
             records_per_s: per_s(meter.records()),
-            bytes_per_s: per_s(meter.records() * point.size),
-            latency: meter.latency(*unsent),
+            bytes_per_s: per_s(meter.records() * point.record_bytes),
+            latency: meter.latency(*unsent_requests),
             costs: *costs,
             relay_overflowed: *overflowed,
-            unsent_requests: rate.map(|_| *unsent),
+            unsent_requests: rate.map(|_| *unsent_requests),
         }
     }
 
     /// Returns a label that describes a load.
-    pub(super) fn title(point: &SweepPoint) -> String {
-        let SweepPoint { batch, size, load_mode } = point;
+    pub(super) fn load_title(point: &SweepPoint) -> String {
+        let SweepPoint { batch_records, record_bytes, load_mode } = point;
         let how = match load_mode {
             LoadMode::InFlight(count) => format!("{count} in flight"),
             LoadMode::Rate(rate) => format!("{} records/s", format_thousands(*rate)),
         };
-        format!("batch {batch} of {size} bytes, {how}")
+        format!("batch {batch_records} of {record_bytes} bytes, {how}")
     }
 
     /// Returns a one-line summary of the result.
@@ -165,17 +170,17 @@ impl AppendBenchResult {
     }
 
     /// Returns a label that describes the measured load.
-    pub(super) fn label(&self) -> String {
+    pub(super) fn load_label(&self) -> String {
         let load_mode = match (self.in_flight, self.rate) {
             (Some(count), _) => LoadMode::InFlight(count),
             (None, rate) => LoadMode::Rate(rate.unwrap_or(0)),
         };
-        Self::title(&SweepPoint { batch: self.batch, size: self.size, load_mode })
+        Self::load_title(&SweepPoint { batch_records: self.batch, record_bytes: self.size, load_mode })
     }
 }
 
 /// Formats results as CSV.
-pub(super) fn csv(outcomes: &[AppendBenchResult]) -> String {
+pub(super) fn format_csv(outcomes: &[AppendBenchResult]) -> String {
     let mut text = COLUMNS.join(",") + "\n";
     for outcome in outcomes {
         let value = serde_json::to_value(outcome).expect("the result serializes to JSON");
@@ -191,7 +196,7 @@ pub(super) fn csv(outcomes: &[AppendBenchResult]) -> String {
 }
 
 #[cfg(test)]
-pub(super) fn example(batch: u64, in_flight: u64, records_per_s: f64) -> AppendBenchResult {
+pub(super) fn sample_result(batch: u64, in_flight: u64, records_per_s: f64) -> AppendBenchResult {
     AppendBenchResult {
         brokers: 3,
         rtt_us: Some(0),
@@ -229,7 +234,7 @@ mod tests {
 
     #[test]
     fn csv_and_json_have_the_same_fields() {
-        let value = serde_json::to_value(example(10, 1, 1e4)).unwrap();
+        let value = serde_json::to_value(sample_result(10, 1, 1e4)).unwrap();
         let mut fields: Vec<_> = value.as_object().unwrap().keys().map(String::as_str).collect();
         let mut columns = COLUMNS.to_vec();
         fields.sort_unstable();
@@ -239,7 +244,7 @@ mod tests {
 
     #[test]
     fn csv_format_is_stable() {
-        let text = csv(&[example(10, 1, 1e4)]);
+        let text = format_csv(&[sample_result(10, 1, 1e4)]);
         let lines: Vec<_> = text.lines().collect();
         let head = "brokers,rtt_us,heartbeat_ms,election_ms,mode,batch,in_flight,rate,size,seconds,requests,records,\
                     requests_per_s,records_per_s,bytes_per_s,mean_us,p50_us,p90_us,p99_us,p999_us,max_us,elections,\

@@ -24,7 +24,7 @@ use sequor_cli::{
 };
 use sequor_cli_common::{
     connection,
-    exit_codes::{CliError, CliExitCode, cannot},
+    exit_codes::{CliError, CliExitCode, cannot_error},
     global_flags::GlobalArgs,
     signals::ShutdownSignalListener,
     terminal::{
@@ -87,8 +87,8 @@ struct ConsumerStats {
     records: u64,
     value_bytes: u64,
     batch_bytes: u64,
-    start: Instant,
-    end: Instant,
+    started_at: Instant,
+    finished_at: Instant,
 }
 
 /// The read throughput with a given number of concurrent consumers.
@@ -142,9 +142,9 @@ pub(super) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
     let mut signals = ShutdownSignalListener::listen()?;
     let findings = signals.run_until_signal(measure(&args, global)).await?;
     buffered_stdout::print_best_effort(&match args.output {
-        ResultFormat::Table => text(&findings.results),
+        ResultFormat::Table => format_text(&findings.results),
         ResultFormat::Json => serde_json::to_string(&findings).expect("the results serialize to JSON") + "\n",
-        ResultFormat::Csv => csv(&findings.results),
+        ResultFormat::Csv => format_csv(&findings.results),
     })
 }
 
@@ -153,22 +153,22 @@ async fn measure(args: &TailArgs, global: &GlobalArgs) -> Result<TailResults, Cl
     let machine = HostInfo::read((!args.cluster.existing).then(|| work_dir.path()));
     let mut progress = SweepProgress::new(args.consumers.len());
     machine.warnings().iter().for_each(|warning| progress.print(warning));
-    let mut target = args.cluster.target(&work_dir, global, &progress).await?;
+    let mut target = args.cluster.start_or_connect(&work_dir, global, &progress).await?;
     if !args.cluster.existing {
-        progress.start("filling the log");
-        fill(args, &target).await?;
+        progress.show_activity("filling the log");
+        fill_log(args, &target).await?;
         target.wait_until_idle(&progress).await;
     }
     let end = target.client.end().await?;
     if end.first == end.end {
-        return Err(CliExitCode::Precondition.because("the log is empty: there is nothing to read"));
+        return Err(CliExitCode::Precondition.with_message("the log is empty: there is nothing to read"));
     }
     let mut results = Vec::new();
     for consumers in &args.consumers {
-        progress.start(&format_count(*consumers, "consumer"));
-        let outcome = consume(&target, *consumers, end.first, end.end).await?;
+        progress.show_activity(&format_count(*consumers, "consumer"));
+        let outcome = measure_consumers(&target, *consumers, end.first, end.end).await?;
         target.check_running()?;
-        progress.end(&format!(
+        progress.finish_measurement(&format!(
             "{}: {} records/s",
             format_count(*consumers, "consumer"),
             format_number(outcome.records_per_s)
@@ -181,10 +181,10 @@ async fn measure(args: &TailArgs, global: &GlobalArgs) -> Result<TailResults, Cl
 }
 
 /// Writes enough batches to reach `--bytes`.
-async fn fill(args: &TailArgs, target: &ClusterUnderTest) -> Result<(), CliError> {
+async fn fill_log(args: &TailArgs, target: &ClusterUnderTest) -> Result<(), CliError> {
     let TailArgs { batch, size, bytes, .. } = *args;
-    let builder = load_generator::batch(batch, size)?;
-    let producer = target.client.session(SESSION_TTL).in_flight(FILL_IN_FLIGHT).open().await?;
+    let builder = load_generator::build_batch(batch, size)?;
+    let producer = target.client.anonymous_producer(SESSION_TTL).in_flight(FILL_IN_FLIGHT).open().await?;
     let mut last = None;
     for _ in 0..bytes.div_ceil(batch * size) {
         // The send waits under backpressure. The flush reports any error.
@@ -195,14 +195,14 @@ async fn fill(args: &TailArgs, target: &ClusterUnderTest) -> Result<(), CliError
 }
 
 /// Runs `consumers` concurrent consumers that each read from `from` to `to`.
-async fn consume(
+async fn measure_consumers(
     target: &ClusterUnderTest,
     consumers: u64,
     from: Offset,
     to: Offset,
 ) -> Result<TailMeasurement, CliError> {
     let barrier = Arc::new(Barrier::new(usize::try_from(consumers).expect("the count is bounded")));
-    let processes = target.processes();
+    let processes = target.broker_pids();
     let sample = || processes.as_deref().map(ProcessStats::read).transpose();
     let before = sample()?;
     let mut reading = JoinSet::new();
@@ -212,8 +212,8 @@ async fn consume(
             let runtime = runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .map_err(cannot("start the runtime"))?;
-            runtime.block_on(read(&config, &barrier, from, to))
+                .map_err(cannot_error("start the runtime"))?;
+            runtime.block_on(run_consumer(&config, &barrier, from, to))
         });
     }
     let mut reads = Vec::new();
@@ -226,7 +226,7 @@ async fn consume(
 }
 
 /// Runs one consumer, on its own thread.
-async fn read(
+async fn run_consumer(
     config: &Config,
     barrier: &Barrier,
     from: Offset,
@@ -236,7 +236,7 @@ async fn read(
     let client = Client::connect(config).await;
     barrier.wait();
     let client = client?;
-    let start = Instant::now();
+    let started_at = Instant::now();
     let mut tail = client.tail(from).await?;
     let (mut records, mut value_bytes, mut batch_bytes) = (0, 0, 0);
     while tail.position() < to {
@@ -247,24 +247,28 @@ async fn read(
             value_bytes += record.value.map_or(0, |value| value.len() as u64);
         }
     }
-    let end = Instant::now();
+    let finished_at = Instant::now();
     drop(tail);
     client.close_without_flush().await;
-    Ok(ConsumerStats { records, value_bytes, batch_bytes, start, end })
+    Ok(ConsumerStats { records, value_bytes, batch_bytes, started_at, finished_at })
 }
 
 impl TailMeasurement {
     fn new(target: &ClusterUnderTest, reads: &[ConsumerStats], cpu_us: Option<u64>) -> Self {
         let seconds = |took: Option<Duration>| took.unwrap_or_default().as_secs_f64();
-        let took = || reads.iter().map(|read| read.end - read.start);
+        let took = || reads.iter().map(|read| read.finished_at - read.started_at);
         // The elapsed time runs from the start of the first consumer to the end of the last.
-        let span = reads.iter().map(|read| read.end).max().zip(reads.iter().map(|read| read.start).min());
+        let span = reads
+            .iter()
+            .map(|read| read.finished_at)
+            .max()
+            .zip(reads.iter().map(|read| read.started_at).min());
         let total_seconds = seconds(span.map(|(end, start)| end - start));
         let sum = |of: fn(&ConsumerStats) -> u64| reads.iter().map(of).sum::<u64>();
         let per_s = |of: fn(&ConsumerStats) -> u64| sum(of) as f64 / total_seconds;
         Self {
             consumers: reads.len() as u64,
-            brokers: target.setup.brokers,
+            brokers: target.setup.broker_count,
             rtt_us: target.rtt_us(),
             client_rtt_us: target.client_rtt_us(),
             records: reads.first().map_or(0, |read| read.records),
@@ -279,7 +283,7 @@ impl TailMeasurement {
     }
 }
 
-fn csv(outcomes: &[TailMeasurement]) -> String {
+fn format_csv(outcomes: &[TailMeasurement]) -> String {
     let mut text = COLUMNS.join(",") + "\n";
     for outcome in outcomes {
         let value = serde_json::to_value(outcome).expect("it has string keys");
@@ -292,7 +296,7 @@ fn csv(outcomes: &[TailMeasurement]) -> String {
     text
 }
 
-fn text(outcomes: &[TailMeasurement]) -> String {
+fn format_text(outcomes: &[TailMeasurement]) -> String {
     let mut table = Table::new([
         "consumers",
         "brokers",
@@ -305,7 +309,7 @@ fn text(outcomes: &[TailMeasurement]) -> String {
         "cpu us/rec",
     ]);
     for outcome in outcomes {
-        table.row(
+        table.add_row(
             RowStyle::Plain,
             [
                 outcome.consumers.to_string(),
@@ -320,5 +324,5 @@ fn text(outcomes: &[TailMeasurement]) -> String {
             ],
         );
     }
-    table.text(0..9)
+    table.render_text(0..9)
 }

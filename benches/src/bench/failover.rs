@@ -87,7 +87,7 @@ pub(super) struct FailoverArgs {
     size: u64,
 
     /// Set a configuration key of the brokers. Can be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::admin::serve::parse_assignment)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::admin::serve::parse_config_override)]
     set: Vec<(String, String)>,
 
     /// Create the cluster in this directory, and keep it.
@@ -123,32 +123,38 @@ pub(super) async fn run(args: FailoverArgs, global: &GlobalArgs) -> Result<(), C
 
 async fn measure(args: FailoverArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let FailoverArgs { batch, size, .. } = args;
-    let batch = load_generator::batch(batch, size)?;
+    let batch = load_generator::build_batch(batch, size)?;
     let work_dir = WorkDir::new(args.keep.clone(), "sequor-bench-")?;
     let addresses = sequor_cli_common::free_ports::free_addresses(args.brokers as usize)?;
     let mut cluster = LocalCluster::create(work_dir.path(), &addresses)?;
-    for id in cluster.ids() {
-        cluster.set(id, "segment_bytes", SEGMENT_BYTES.to_string());
-        args.set.iter().for_each(|(key, value)| cluster.set(id, key, value));
+    for id in cluster.broker_ids() {
+        cluster.set_config_override(id, "segment_bytes", SEGMENT_BYTES.to_string());
+        args.set.iter().for_each(|(key, value)| cluster.set_config_override(id, key, value));
     }
     cluster.launch_all()?;
-    let mut config = Config::load(cluster.context())?;
+    let mut config = Config::load(cluster.context_path())?;
     config.request_timeout = global.request_timeout.get()?;
 
     let status_client = connect(&mut cluster, &config).await?;
     wait_for_leader(&mut cluster, &status_client, &config).await?;
     let load = BackgroundLoad::start(&config, args.in_flight as usize, batch).await?;
     let probe_client = Client::connect(&config).await?;
-    let probe = probe_client.producer("bench/failover/probe").in_flight(1).open().await?;
-    let mut bench =
-        FailoverBench { cluster, config, status_client, load, probe, value: vec![b'x'; args.size as usize] };
+    let probe_producer = probe_client.producer("bench/failover/probe").in_flight(1).open().await?;
+    let mut bench = FailoverBench {
+        cluster,
+        config,
+        status_client,
+        load,
+        probe_producer,
+        record_value: vec![b'x'; args.size as usize],
+    };
 
     let mut each = Vec::new();
     for _ in 0..args.kills {
         each.push(bench.kill_leader().await?);
     }
     let batches = bench.load.stop().await?;
-    report(&args, batches, &each)
+    print_report(&args, batches, &each)
 }
 
 /// The cluster under test, and the clients that load and probe it.
@@ -157,8 +163,8 @@ struct FailoverBench {
     config: Config,
     status_client: Client,
     load: BackgroundLoad,
-    probe: Producer,
-    value: Vec<u8>,
+    probe_producer: Producer,
+    record_value: Vec<u8>,
 }
 
 impl FailoverBench {
@@ -166,31 +172,32 @@ impl FailoverBench {
     async fn kill_leader(&mut self) -> Result<Duration, CliError> {
         self.load.wait_until_warm().await?;
         // Make sure that the probe is connected to the current leader, as an active client would be.
-        self.append().await?;
+        self.append_probe().await?;
         let leader = wait_for_leader(&mut self.cluster, &self.status_client, &self.config).await?;
         // Start the clock first: `kill` waits for the process to exit, and the cluster already has no leader during
         // that wait.
         let start = Instant::now();
         self.cluster.kill(leader)?;
-        self.append().await?;
+        self.append_probe().await?;
         let took = start.elapsed();
         self.cluster.launch(leader)?;
         self.wait_until_caught_up().await?;
         Ok(took)
     }
 
-    async fn append(&self) -> Result<(), AppendError> {
-        self.probe.append(Record::new(self.value.clone())).await.map(drop)
+    async fn append_probe(&self) -> Result<(), AppendError> {
+        self.probe_producer.append(Record::new(self.record_value.clone())).await.map(drop)
     }
 
     /// Waits until every broker has applied the entries up to the first commit index that the leader reports.
     async fn wait_until_caught_up(&mut self) -> Result<(), CliError> {
         let (start, mut wanted) = (Instant::now(), None);
         loop {
-            self.cluster.check()?;
+            self.cluster.check_running()?;
             let rows =
-                cluster_status::fetch_rows(&self.status_client, &self.config.brokers, STATUS_TIMEOUT).await;
-            if let Ok(leader) = cluster_status::leader(&rows) {
+                cluster_status::fetch_status_rows(&self.status_client, &self.config.brokers, STATUS_TIMEOUT)
+                    .await;
+            if let Ok(leader) = cluster_status::find_quorum_leader(&rows) {
                 let commit = rows.iter().find(|row| row.id == leader).and_then(|row| row.commit);
                 let wanted = *wanted.get_or_insert(commit);
                 if rows.iter().all(|row| row.leader == Some(leader) && row.applied >= wanted) {
@@ -202,7 +209,7 @@ impl FailoverBench {
                     "the brokers have not all caught up {} s after a restart",
                     LEADER_TIMEOUT.as_secs()
                 );
-                return Err(CliExitCode::Unhealthy.because(text));
+                return Err(CliExitCode::Unhealthy.with_message(text));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -213,28 +220,28 @@ impl FailoverBench {
 struct BackgroundLoad {
     task: JoinHandle<Result<(), AppendError>>,
     stop: Arc<AtomicBool>,
-    batches: watch::Receiver<u64>,
+    acked_batches: watch::Receiver<u64>,
 }
 
 impl BackgroundLoad {
     async fn start(config: &Config, in_flight: usize, batch: BatchBuilder) -> Result<Self, CliError> {
         let client = Client::connect(config).await?;
         let producer = client.producer("bench/failover/load").in_flight(in_flight).open().await?;
-        let (acknowledged, batches) = watch::channel(0);
+        let (acknowledged, acked_batches) = watch::channel(0);
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let work = async move {
             let keep_running = |_| !stopped.load(Ordering::Relaxed);
-            let on_ack = |_| acknowledged.send_modify(|batches| *batches += 1);
-            load_generator::run(&producer, &batch, in_flight, keep_running, on_ack).await
+            let on_ack = |_| acknowledged.send_modify(|acked_batches| *acked_batches += 1);
+            load_generator::send_batches(&producer, &batch, in_flight, keep_running, on_ack).await
         };
-        Ok(Self { task: tokio::spawn(work), stop, batches })
+        Ok(Self { task: tokio::spawn(work), stop, acked_batches })
     }
 
     /// Waits until the background load has warmed up: `WARM_BATCHES` more batches are acknowledged.
     async fn wait_until_warm(&mut self) -> Result<(), CliError> {
-        let wanted = *self.batches.borrow() + WARM_BATCHES;
-        let warm = timeout(LEADER_TIMEOUT, self.batches.wait_for(|batches| *batches >= wanted)).await;
+        let wanted = *self.acked_batches.borrow() + WARM_BATCHES;
+        let warm = timeout(LEADER_TIMEOUT, self.acked_batches.wait_for(|batches| *batches >= wanted)).await;
         match warm {
             Ok(Ok(_)) => Ok(()),
             // The load task has failed or stalled.
@@ -243,7 +250,7 @@ impl BackgroundLoad {
                     "the background load has made too little progress in {} s",
                     LEADER_TIMEOUT.as_secs()
                 );
-                Err(CliExitCode::Unhealthy.because(text))
+                Err(CliExitCode::Unhealthy.with_message(text))
             }
         }
     }
@@ -252,11 +259,11 @@ impl BackgroundLoad {
     async fn stop(self) -> Result<u64, CliError> {
         self.stop.store(true, Ordering::Relaxed);
         self.task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
-        Ok(*self.batches.borrow())
+        Ok(*self.acked_batches.borrow())
     }
 }
 
-fn report(args: &FailoverArgs, batches: u64, each: &[Duration]) -> Result<(), CliError> {
+fn print_report(args: &FailoverArgs, batches: u64, each: &[Duration]) -> Result<(), CliError> {
     let mut histogram = Histogram::<u64>::new_with_max(LATENCY_US_MAX, DIGITS).expect("the bounds are valid");
     for took in each {
         histogram.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
@@ -277,19 +284,22 @@ fn report(args: &FailoverArgs, batches: u64, each: &[Duration]) -> Result<(), Cl
     };
     buffered_stdout::print_best_effort(&match args.output {
         OutputFormat::Json => serde_json::to_string(&results).expect("the results serialize to JSON") + "\n",
-        OutputFormat::Table => text(&results),
+        OutputFormat::Table => format_text(&results),
     })
 }
 
-fn text(results: &FailoverResults) -> String {
+fn format_text(results: &FailoverResults) -> String {
     let FailoverResults { kills, brokers, batch, in_flight, p50_ms, p90_ms, max_ms, .. } = results;
     let mut table = Table::new(["kills", "brokers", "p50 ms", "p90 ms", "max ms"]);
     let ms = |ms: &f64| format!("{ms:.0}");
-    table.row(RowStyle::Plain, [kills.to_string(), brokers.to_string(), ms(p50_ms), ms(p90_ms), ms(max_ms)]);
+    table.add_row(
+        RowStyle::Plain,
+        [kills.to_string(), brokers.to_string(), ms(p50_ms), ms(p90_ms), ms(max_ms)],
+    );
     format!(
         "SIGKILL of the leader to the next acknowledged append, under a load of {} of {} in flight:\n\n{}",
         format_count(*in_flight, "batch"),
         format_count(*batch, "record"),
-        table.text(..),
+        table.render_text(..),
     )
 }

@@ -37,7 +37,7 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 
 use super::{
-    latency_recorder::{histogram, micros},
+    latency_recorder::{micros, new_latency_histogram},
     load_generator::MeasurementWindow,
     output_format::{ResultFormat, format_latency},
     parameter_sweep::integer_in_range,
@@ -165,20 +165,20 @@ struct KvResults {
 
 pub(super) async fn run(args: KvArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let mut signals = ShutdownSignalListener::listen()?;
-    args.report.as_deref().map(bench_report::prepare).transpose()?;
+    args.report.as_deref().map(bench_report::prepare_report_dir).transpose()?;
     let kv_results = signals.run_until_signal(run_all(&args, global)).await?;
     buffered_stdout::print_best_effort(&match args.output {
-        ResultFormat::Table => kv_results.text(),
+        ResultFormat::Table => kv_results.to_text(),
         ResultFormat::Json => {
             serde_json::to_string(&kv_results).expect("the results serialize to JSON") + "\n"
         }
-        ResultFormat::Csv => kv_results.csv(),
+        ResultFormat::Csv => kv_results.to_csv(),
     })?;
     if let Some(dir) = &args.report {
         let speed = |it: &OpMeasurement| (format!("{:?}", it.op).to_lowercase(), it.in_flight, it.ops_per_s);
         let speeds: Vec<_> = kv_results.results.iter().map(speed).collect();
-        let page = report::kv_page(&kv_results.machine, &speeds, &kv_results.text());
-        let path = bench_report::write(dir, PAGE_FILE, &page)?;
+        let page = report::render_kv_report(&kv_results.machine, &speeds, &kv_results.to_text());
+        let path = bench_report::write_report_file(dir, PAGE_FILE, &page)?;
         if args.output == ResultFormat::Table {
             buffered_stdout::print_best_effort(&format!("\nWrote the report to {}\n", sanitize_path(&path)))?;
         }
@@ -191,33 +191,33 @@ async fn run_all(args: &KvArgs, global: &GlobalArgs) -> Result<KvResults, CliErr
     let machine = HostInfo::read((!args.cluster.existing).then(|| work_dir.path()));
     let mut progress = SweepProgress::new(args.op.len() * args.in_flight.len());
     machine.warnings().iter().for_each(|warning| progress.print(warning));
-    let mut target = args.cluster.target(&work_dir, global, &progress).await?;
-    let memory_before = memory(&target)?;
-    progress.start(&format!("writing {} keys", format_thousands(args.keys)));
-    fill(&target.client, args.keys, args.size).await?;
+    let mut target = args.cluster.start_or_connect(&work_dir, global, &progress).await?;
+    let memory_before = broker_memory_bytes(&target)?;
+    progress.show_activity(&format!("writing {} keys", format_thousands(args.keys)));
+    populate_keys(&target.client, args.keys, args.size).await?;
     target.wait_until_idle(&progress).await;
-    let memory_filled = memory(&target)?;
+    let memory_filled = broker_memory_bytes(&target)?;
     let mut results = Vec::new();
     for op in &args.op {
         for in_flight in &args.in_flight {
             let title = format!("{op:?} with {in_flight} in flight").to_lowercase();
-            progress.start(&title);
+            progress.show_activity(&title);
             let outcome = measure(&target, args, *op, *in_flight).await?;
             target.check_running()?;
-            progress.end(&format!("{title}: {} ops/s", format_number(outcome.ops_per_s)));
+            progress.finish_measurement(&format!("{title}: {} ops/s", format_number(outcome.ops_per_s)));
             results.push(outcome);
         }
     }
-    let memory_after = memory(&target)?;
+    let memory_after = broker_memory_bytes(&target)?;
     let watched = match args.watchers {
         0 => None,
         watchers => {
-            progress.start(&format!("starting {} watchers", format_thousands(watchers)));
-            Some(watch(&target, args, watchers).await?)
+            progress.show_activity(&format!("starting {} watchers", format_thousands(watchers)));
+            Some(measure_watch_latency(&target, args, watchers).await?)
         }
     };
     progress.finish();
-    let brokers = target.setup.brokers;
+    let brokers = target.setup.broker_count;
     target.shutdown().await;
     let KvArgs { keys, size, .. } = *args;
     Ok(KvResults {
@@ -233,34 +233,34 @@ async fn run_all(args: &KvArgs, global: &GlobalArgs) -> Result<KvResults, CliErr
     })
 }
 
-fn memory(target: &ClusterUnderTest) -> Result<Option<u64>, CliError> {
+fn broker_memory_bytes(target: &ClusterUnderTest) -> Result<Option<u64>, CliError> {
     Ok(target
-        .processes()
+        .broker_pids()
         .map(|processes| ProcessStats::read(&processes))
         .transpose()?
         .map(|all| all.memory_bytes))
 }
 
 /// Returns a 32-byte key.
-fn key(number: u64) -> String {
+fn numbered_key(number: u64) -> String {
     format!("bench/{number:026}")
 }
 
-fn value(size: u64, random: &mut ChaCha8Rng) -> Vec<u8> {
+fn random_value(size: u64, random: &mut ChaCha8Rng) -> Vec<u8> {
     let mut value = vec![0; usize::try_from(size).expect("the size is bounded")];
     random.fill_bytes(&mut value);
     value
 }
 
 /// Writes `keys` keys, in large transactions.
-pub(super) async fn fill(client: &Client, keys: u64, size: u64) -> Result<(), CliError> {
+pub(super) async fn populate_keys(client: &Client, keys: u64, size: u64) -> Result<(), CliError> {
     let (kv, mut random) = (client.kv(), ChaCha8Rng::seed_from_u64(0));
     let each = (FILL_BYTES / (size + 64)).clamp(1, FILL_KEYS);
     let mut tasks = JoinSet::new();
     for first in (0..keys).step_by(usize::try_from(each).expect("the count is bounded")) {
         let numbers = first..(first + each).min(keys);
         let puts = numbers.fold(Transaction::new(), |puts, number| {
-            puts.then(Op::put(key(number), value(size, &mut random)))
+            puts.then(Op::put(numbered_key(number), random_value(size, &mut random)))
         });
         let kv = kv.clone();
         tasks.spawn(async move { kv.transact(puts).await });
@@ -287,19 +287,19 @@ async fn measure(
 ) -> Result<OpMeasurement, CliError> {
     let from = Instant::now() + WARM_UP;
     let window = MeasurementWindow { start: from, end: from + Duration::from_secs(args.seconds) };
-    let processes = target.processes();
+    let processes = target.broker_pids();
     let sample = || processes.as_deref().map(ProcessStats::read).transpose();
     let (kv, mut tasks) = (target.client.kv(), JoinSet::new());
     for slot in 0..in_flight {
         let worker =
-            KvLoadClient { kv: kv.clone(), keys: args.keys, random: ChaCha8Rng::seed_from_u64(slot) };
-        tasks.spawn(worker.work(op, args.size, window));
+            KvLoadClient { kv: kv.clone(), key_count: args.keys, random: ChaCha8Rng::seed_from_u64(slot) };
+        tasks.spawn(worker.repeat_operation(op, args.size, window));
     }
     tokio::time::sleep_until(window.start.into()).await;
     let before = sample()?;
     tokio::time::sleep_until(window.end.into()).await;
     let after = sample()?;
-    let mut times = histogram();
+    let mut times = new_latency_histogram();
     while !tasks.is_empty() {
         for took in join_next(&mut tasks).await? {
             times.saturating_record(took);
@@ -319,19 +319,24 @@ async fn measure(
 /// A load generator task that sends key-value requests one at a time.
 struct KvLoadClient {
     kv: Kv,
-    keys: u64,
+    key_count: u64,
     random: ChaCha8Rng,
 }
 
 impl KvLoadClient {
     fn random_key(&mut self) -> String {
-        key(self.random.random_range(0..self.keys))
+        numbered_key(self.random.random_range(0..self.key_count))
     }
 
     /// Repeats an operation until the window ends. Returns the latencies in microseconds of those that completed in the
     /// window.
-    async fn work(mut self, op: KvOp, size: u64, window: MeasurementWindow) -> Result<Vec<u64>, KvError> {
-        let (kv, mut times, value) = (self.kv.clone(), Vec::new(), value(size, &mut self.random));
+    async fn repeat_operation(
+        mut self,
+        op: KvOp,
+        size: u64,
+        window: MeasurementWindow,
+    ) -> Result<Vec<u64>, KvError> {
+        let (kv, mut times, value) = (self.kv.clone(), Vec::new(), random_value(size, &mut self.random));
         loop {
             let started = Instant::now();
             if started >= window.end {
@@ -340,7 +345,7 @@ impl KvLoadClient {
             match op {
                 KvOp::Put => _ = kv.put(self.random_key(), value.clone()).await?,
                 KvOp::Get => _ = kv.get(self.random_key()).await?,
-                KvOp::Txn => _ = kv.transact(self.transaction(&value)).await?,
+                KvOp::Txn => _ = kv.transact(self.random_transaction(&value)).await?,
             }
             let at = Instant::now();
             times.extend(window.contains(at).then(|| micros(at - started)));
@@ -348,7 +353,7 @@ impl KvLoadClient {
     }
 
     /// Returns a transaction with two compares that always succeed, and two puts.
-    fn transaction(&mut self, value: &[u8]) -> Transaction {
+    fn random_transaction(&mut self, value: &[u8]) -> Transaction {
         let (one, mut other) = (self.random_key(), self.random_key());
         if one == other {
             other.push('+');
@@ -364,8 +369,12 @@ impl KvLoadClient {
 }
 
 /// Starts `watchers` watches, and measures how long each change takes to reach the last of them.
-async fn watch(target: &ClusterUnderTest, args: &KvArgs, watchers: u64) -> Result<WatchLatency, CliError> {
-    let before = memory(target)?;
+async fn measure_watch_latency(
+    target: &ClusterUnderTest,
+    args: &KvArgs,
+    watchers: u64,
+) -> Result<WatchLatency, CliError> {
+    let before = broker_memory_bytes(target)?;
     let (event_sender, mut event_receiver) = tokio::sync::mpsc::unbounded_channel();
     let (mut clients, mut listening) = (Vec::new(), JoinSet::new());
     for first in (0..watchers).step_by(WATCHERS_PER_CLIENT as usize) {
@@ -383,8 +392,8 @@ async fn watch(target: &ClusterUnderTest, args: &KvArgs, watchers: u64) -> Resul
         }
         clients.push(client);
     }
-    let (kv, mut times) = (target.client.kv(), histogram());
-    let value = value(args.size, &mut ChaCha8Rng::seed_from_u64(1));
+    let (kv, mut times) = (target.client.kv(), new_latency_histogram());
+    let value = random_value(args.size, &mut ChaCha8Rng::seed_from_u64(1));
     // The first change is not timed: it only confirms that all watches are established.
     for change in 0..=CHANGES {
         let started = Instant::now();
@@ -396,7 +405,7 @@ async fn watch(target: &ClusterUnderTest, args: &KvArgs, watchers: u64) -> Resul
             times.saturating_record(micros(started.elapsed()));
         }
     }
-    let after = memory(target)?;
+    let after = broker_memory_bytes(target)?;
     let memory_each = before.zip(after).map(|(before, after)| after.saturating_sub(before) / watchers);
     listening.abort_all();
     for client in clients {
@@ -407,11 +416,11 @@ async fn watch(target: &ClusterUnderTest, args: &KvArgs, watchers: u64) -> Resul
 }
 
 impl KvResults {
-    fn text(&self) -> String {
+    fn to_text(&self) -> String {
         let mut table = Table::new(["operation", "in flight", "ops/s", "p50", "p99", "broker cpu us/op"]);
         for outcome in &self.results {
             let cpu = outcome.broker_cpu_us_per_op.map_or_else(|| "-".to_owned(), format_number);
-            table.row(
+            table.add_row(
                 RowStyle::Plain,
                 [
                     format!("{:?}", outcome.op).to_lowercase(),
@@ -423,7 +432,7 @@ impl KvResults {
                 ],
             );
         }
-        let mut text = table.text(1..6) + "\n";
+        let mut text = table.render_text(1..6) + "\n";
         let mb = |bytes: u64| format_number(bytes as f64 / 1e6);
         if let (Some(before), Some(filled), Some(after)) =
             (self.memory_before, self.memory_filled, self.memory_after)
@@ -449,7 +458,7 @@ impl KvResults {
         text
     }
 
-    fn csv(&self) -> String {
+    fn to_csv(&self) -> String {
         let mut text = "op,in_flight,ops_per_s,p50_us,p99_us,broker_cpu_us_per_op\n".to_owned();
         for outcome in &self.results {
             let OpMeasurement { op, in_flight, ops_per_s, p50_us, p99_us, broker_cpu_us_per_op } = outcome;

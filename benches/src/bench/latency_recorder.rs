@@ -46,7 +46,7 @@ pub(super) struct LatencyPercentiles {
 
 impl LoadMeter {
     pub(super) fn new(window: MeasurementWindow, load_mode: LoadMode) -> Self {
-        Self { window, load_mode, requests: 0, records: 0, histogram: histogram() }
+        Self { window, load_mode, requests: 0, records: 0, histogram: new_latency_histogram() }
     }
 
     pub(super) fn requests(&self) -> u64 {
@@ -59,7 +59,7 @@ impl LoadMeter {
 
     /// Returns the latency statistics, given the number of requests that were never sent.
     pub(super) fn latency(&self, unsent: u64) -> LatencyPercentiles {
-        latency(&self.histogram, unsent)
+        latency_percentiles(&self.histogram, unsent)
     }
 }
 
@@ -68,7 +68,7 @@ impl AckRecorder for LoadMeter {
         let in_window = self.window.contains(ack.acked_at);
         if in_window {
             self.requests += 1;
-            self.records += ack.records;
+            self.records += ack.record_count;
         }
         let is_timed = match self.load_mode {
             LoadMode::InFlight(_) => in_window,
@@ -81,12 +81,12 @@ impl AckRecorder for LoadMeter {
 }
 
 /// Returns an empty latency histogram.
-pub(super) fn histogram() -> Histogram<u64> {
+pub(super) fn new_latency_histogram() -> Histogram<u64> {
     Histogram::new_with_max(LATENCY_US_MAX, DIGITS).expect("the bounds are valid")
 }
 
 /// Computes latency statistics from a histogram and `unsent` requests, which rank above all recorded values.
-pub(super) fn latency(histogram: &Histogram<u64>, unsent: u64) -> LatencyPercentiles {
+pub(super) fn latency_percentiles(histogram: &Histogram<u64>, unsent: u64) -> LatencyPercentiles {
     let completed = histogram.len();
     let all = completed + unsent;
     let quantile = |share: f64| {
@@ -119,7 +119,7 @@ mod tests {
 
     /// Returns a meter with a window from 100 to 200 ms that has recorded the given pairs of start and completion
     /// times.
-    fn meter(load_mode: LoadMode, responses: &[(u32, u32)]) -> LoadMeter {
+    fn meter_with_responses(load_mode: LoadMode, responses: &[(u32, u32)]) -> LoadMeter {
         let start = Instant::now();
         let mut meter =
             LoadMeter::new(MeasurementWindow { start: start + MS * 100, end: start + MS * 200 }, load_mode);
@@ -127,47 +127,55 @@ mod tests {
             meter.record(BatchAck {
                 sent_at: start + MS * *sent_at,
                 acked_at: start + MS * *at,
-                records: 10,
+                record_count: 10,
             });
         }
         meter
     }
 
-    fn ms(us: Option<u64>) -> Option<u64> {
+    fn us_to_ms(us: Option<u64>) -> Option<u64> {
         us.map(|us| us / 1000)
     }
 
     #[test]
     fn closed_loop_counts_only_responses_in_the_window() {
-        let meter = meter(LoadMode::InFlight(1), &[(0, 99), (90, 100), (110, 191), (150, 200)]);
+        let meter =
+            meter_with_responses(LoadMode::InFlight(1), &[(0, 99), (90, 100), (110, 191), (150, 200)]);
         assert_eq!((meter.requests(), meter.records()), (2, 20));
         let latency = meter.latency(0);
-        assert_eq!((ms(latency.p50_us), ms(latency.max_us)), (Some(10), Some(81)));
+        assert_eq!((us_to_ms(latency.p50_us), us_to_ms(latency.max_us)), (Some(10), Some(81)));
     }
 
     #[test]
     fn open_loop_times_all_requests_scheduled_in_the_window() {
         // Requests scheduled before the window, scheduled and completed in it, and scheduled in it but completed long
         // after.
-        let meter = meter(LoadMode::Rate(10), &[(90, 150), (110, 120), (190, 900), (200, 210)]);
+        let meter =
+            meter_with_responses(LoadMode::Rate(10), &[(90, 150), (110, 120), (190, 900), (200, 210)]);
         assert_eq!((meter.requests(), meter.records()), (2, 20), "throughput counts only the window");
         let latency = meter.latency(0);
-        assert_eq!((ms(latency.p50_us), ms(latency.p99_us)), (Some(10), Some(710)));
+        assert_eq!((us_to_ms(latency.p50_us), us_to_ms(latency.p99_us)), (Some(10), Some(710)));
     }
 
     #[test]
     fn unsent_requests_rank_slowest_and_missing_latency_is_none() {
         let responses: Vec<_> = (0..90).map(|at| (101, 102 + at)).collect();
-        let meter = meter(LoadMode::Rate(10), &responses);
+        let meter = meter_with_responses(LoadMode::Rate(10), &responses);
         let latency = meter.latency(10);
         assert_eq!(
-            (ms(latency.p50_us), ms(latency.p90_us)),
+            (us_to_ms(latency.p50_us), us_to_ms(latency.p90_us)),
             (Some(50), Some(90)),
             "percentiles are over 100 requests"
         );
         assert_eq!((latency.p99_us, latency.p999_us, latency.max_us), (None, None, None));
         assert_eq!(latency.mean_us, None, "the mean is unknown if requests were not sent");
-        assert_eq!(self::meter(LoadMode::Rate(10), &[]).latency(5), LatencyPercentiles::default());
-        assert_eq!(self::meter(LoadMode::InFlight(1), &[]).latency(0), LatencyPercentiles::default());
+        assert_eq!(
+            self::meter_with_responses(LoadMode::Rate(10), &[]).latency(5),
+            LatencyPercentiles::default()
+        );
+        assert_eq!(
+            self::meter_with_responses(LoadMode::InFlight(1), &[]).latency(0),
+            LatencyPercentiles::default()
+        );
     }
 }

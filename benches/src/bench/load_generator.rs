@@ -60,8 +60,8 @@ impl AppendLoad {
             // flight.
             LoadMode::Rate(_) => IN_FLIGHT_BATCHES_MAX,
         };
-        let batch = load_generator::batch(point.batch, point.size)?;
-        let producer = client.session(SESSION_TTL).in_flight(in_flight).open().await?;
+        let batch = load_generator::build_batch(point.batch_records, point.record_bytes)?;
+        let producer = client.anonymous_producer(SESSION_TTL).in_flight(in_flight).open().await?;
         Ok(Self { producer, batch, point: *point })
     }
 
@@ -75,8 +75,14 @@ impl AppendLoad {
         match self.point.load_mode {
             LoadMode::InFlight(count) => {
                 let in_flight = usize::try_from(count).expect("the count is bounded");
-                load_generator::run(&self.producer, &self.batch, in_flight, |now| now < window.end, on_ack)
-                    .await?;
+                load_generator::send_batches(
+                    &self.producer,
+                    &self.batch,
+                    in_flight,
+                    |now| now < window.end,
+                    on_ack,
+                )
+                .await?;
                 Ok(0)
             }
             LoadMode::Rate(rate) => self.run_open_loop(rate, window, &mut on_ack).await,
@@ -104,9 +110,9 @@ impl AppendLoad {
     ) -> Result<u64, CliError> {
         let timer = Timer::new()?;
         let (sent_tx, mut sent_rx) = mpsc::unbounded_channel();
-        let pace = SendSchedule::new(Instant::now(), self.point.batch, rate);
+        let pace = SendSchedule::new(Instant::now(), self.point.batch_records, rate);
         let send = async move {
-            let (first, end) = (pace.count_before(window.start), pace.count_before(window.end));
+            let (first, end) = (pace.requests_before(window.start), pace.requests_before(window.end));
             for request in 0..end {
                 let intended_at = pace.scheduled_time(request);
                 timer.sleep_until(intended_at).await?;
@@ -127,7 +133,7 @@ impl AppendLoad {
                 on_ack(BatchAck {
                     sent_at: intended_at,
                     acked_at: Instant::now(),
-                    records: self.point.batch,
+                    record_count: self.point.batch_records,
                 });
             }
             Ok::<(), CliError>(())
@@ -144,11 +150,11 @@ mod tests {
 
     /// Returns a load whose producer has buffer capacity for only one request at a time.
     async fn backpressured_load(pressure: LoadMode) -> (Cluster, AppendLoad) {
-        let point = SweepPoint { batch: 1, size: 100_000, load_mode: pressure };
+        let point = SweepPoint { batch_records: 1, record_bytes: 100_000, load_mode: pressure };
         let cluster = Cluster::start(1).await.unwrap();
-        let config = cluster
-            .client_config()
-            .with_in_flight_bytes(load_generator::batch(1, point.size).unwrap().bytes());
+        let config = cluster.client_config().with_in_flight_bytes(
+            load_generator::build_batch(1, point.record_bytes).unwrap().uncompressed_bytes(),
+        );
         let client = Client::connect(&config).await.unwrap();
         let load = AppendLoad::prepare(&client, &point).await.unwrap();
         (cluster, load)

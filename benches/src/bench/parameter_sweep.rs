@@ -15,7 +15,7 @@ pub(super) fn integer_in_range(bounds: RangeInclusive<u64>) -> impl Fn(&str) -> 
 /// A cluster to measure: the number of brokers, and the latency of the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ClusterSetup {
-    pub(super) brokers: u64,
+    pub(super) broker_count: u64,
     pub(super) latency: NetworkLatency,
 }
 
@@ -23,9 +23,9 @@ pub(super) struct ClusterSetup {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SweepPoint {
     /// Number of records per request.
-    pub(super) batch: u64,
+    pub(super) batch_records: u64,
     /// Size of a record in bytes.
-    pub(super) size: u64,
+    pub(super) record_bytes: u64,
     pub(super) load_mode: LoadMode,
 }
 
@@ -48,17 +48,22 @@ pub(super) struct ParameterSweep {
 
 impl ParameterSweep {
     pub(super) fn new(
-        (brokers, latencies): (&[u64], &[NetworkLatency]),
+        (broker_count, latencies): (&[u64], &[NetworkLatency]),
         (sizes, batches): (&[u64], &[u64]),
         modes: &[LoadMode],
     ) -> Self {
-        let setup =
-            |brokers: u64| latencies.iter().map(move |latency| ClusterSetup { brokers, latency: *latency });
-        let setups = brokers.iter().flat_map(|brokers| setup(*brokers)).collect();
+        let setup = |broker_count: u64| {
+            latencies.iter().map(move |latency| ClusterSetup { broker_count, latency: *latency })
+        };
+        let setups = broker_count.iter().flat_map(|broker_count| setup(*broker_count)).collect();
         let mut points = Vec::new();
         for size in sizes {
             for load_mode in modes {
-                let point = |batch: &u64| SweepPoint { batch: *batch, size: *size, load_mode: *load_mode };
+                let point = |batch: &u64| SweepPoint {
+                    batch_records: *batch,
+                    record_bytes: *size,
+                    load_mode: *load_mode,
+                };
                 points.extend(batches.iter().map(point));
             }
         }
@@ -66,7 +71,7 @@ impl ParameterSweep {
     }
 
     /// Returns the number of measurements.
-    pub(super) fn count(&self) -> usize {
+    pub(super) fn measurement_count(&self) -> usize {
         self.setups.len() * self.points.len()
     }
 }
@@ -80,7 +85,10 @@ mod tests {
         let modes = [LoadMode::InFlight(1), LoadMode::Rate(1000)];
         let sweep =
             ParameterSweep::new((&[1, 3], &[NetworkLatency::default()]), (&[256], &[1, 10, 100]), &modes);
-        assert_eq!((sweep.setups.len(), sweep.points.len(), sweep.count()), (2, 6, 12));
-        assert_eq!(sweep.points[3], SweepPoint { batch: 1, size: 256, load_mode: LoadMode::Rate(1000) });
+        assert_eq!((sweep.setups.len(), sweep.points.len(), sweep.measurement_count()), (2, 6, 12));
+        assert_eq!(
+            sweep.points[3],
+            SweepPoint { batch_records: 1, record_bytes: 256, load_mode: LoadMode::Rate(1000) }
+        );
     }
 }

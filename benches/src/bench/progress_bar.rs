@@ -17,25 +17,29 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(super) struct SweepProgress {
     bar: Option<ProgressBar>,
-    count: usize,
-    done: usize,
+    total_measurements: usize,
+    finished_measurements: usize,
 }
 
 impl SweepProgress {
-    /// Creates a progress reporter for `count` measurements.
-    pub(super) fn new(count: usize) -> Self {
+    /// Creates a progress reporter for `total_measurements` measurements.
+    pub(super) fn new(total_measurements: usize) -> Self {
         let bar = io::stderr().is_terminal().then(|| {
             let style = ProgressStyle::with_template("{bar:30} {msg}").expect("the template is valid");
-            ProgressBar::new(count as u64 * STEPS).with_style(style)
+            ProgressBar::new(total_measurements as u64 * STEPS).with_style(style)
         });
-        Self { bar, count, done: 0 }
+        Self { bar, total_measurements, finished_measurements: 0 }
     }
 
     /// Shows `message` as the current activity.
-    pub(super) fn start(&self, message: &str) {
+    pub(super) fn show_activity(&self, message: &str) {
         if let Some(bar) = &self.bar {
-            bar.set_position(self.done as u64 * STEPS);
-            bar.set_message(format!("{} of {}: {message}", (self.done + 1).min(self.count), self.count));
+            bar.set_position(self.finished_measurements as u64 * STEPS);
+            bar.set_message(format!(
+                "{} of {}: {message}",
+                (self.finished_measurements + 1).min(self.total_measurements),
+                self.total_measurements
+            ));
         }
     }
 
@@ -45,16 +49,18 @@ impl SweepProgress {
             sleep(REDRAW_INTERVAL.max(length / 50)).await;
             if let Some(bar) = &self.bar {
                 let share = start.elapsed().as_secs_f64() / length.as_secs_f64();
-                bar.set_position(self.done as u64 * STEPS + (share.min(1.0) * STEPS as f64) as u64);
+                bar.set_position(
+                    self.finished_measurements as u64 * STEPS + (share.min(1.0) * STEPS as f64) as u64,
+                );
             }
         }
     }
 
     /// Marks a measurement as done, and prints its result if there is no bar.
-    pub(super) fn end(&mut self, message: &str) {
-        self.done += 1;
+    pub(super) fn finish_measurement(&mut self, message: &str) {
+        self.finished_measurements += 1;
         if self.bar.is_none() {
-            print_line(&format!("{} of {}: {message}", self.done, self.count));
+            print_line(&format!("{} of {}: {message}", self.finished_measurements, self.total_measurements));
         }
     }
 

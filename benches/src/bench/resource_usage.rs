@@ -41,19 +41,21 @@ impl ResourceSample {
         // Read the process statistics first, because querying the brokers adds to their CPU time.
         let processes = processes.map(ProcessStats::read).transpose()?;
         let cpu = clock_gettime(ClockId::ThreadCPUTime);
-        let rows = cluster_status::fetch_rows(client, &config.brokers, RESPONSE_TIMEOUT + rtt * 2).await;
-        let counters =
-            rows.iter().try_fold(BrokerCounters::default(), |sum, row| Some(add(sum, row.counters?)));
+        let rows =
+            cluster_status::fetch_status_rows(client, &config.brokers, RESPONSE_TIMEOUT + rtt * 2).await;
+        let counters = rows
+            .iter()
+            .try_fold(BrokerCounters::default(), |sum, row| Some(add_counters(sum, row.counters?)));
         let client_cpu_us = cpu.tv_sec.unsigned_abs() * SECOND_US + cpu.tv_nsec.unsigned_abs() / 1000;
         Ok(Self { counters, processes, client_cpu_us })
     }
 }
 
-fn add(one: BrokerCounters, other: BrokerCounters) -> BrokerCounters {
-    combine(one, other, u64::saturating_add)
+fn add_counters(one: BrokerCounters, other: BrokerCounters) -> BrokerCounters {
+    combine_counters(one, other, u64::saturating_add)
 }
 
-fn combine(one: BrokerCounters, other: BrokerCounters, with: fn(u64, u64) -> u64) -> BrokerCounters {
+fn combine_counters(one: BrokerCounters, other: BrokerCounters, with: fn(u64, u64) -> u64) -> BrokerCounters {
     BrokerCounters {
         log_syncs: with(one.log_syncs, other.log_syncs),
         vote_syncs: with(one.vote_syncs, other.vote_syncs),
@@ -113,7 +115,7 @@ impl BrokerResourceUsage {
         let (Some(from), Some(to)) = (before.counters, after.counters) else {
             return Self { rss_bytes, ..Self::default() };
         };
-        let delta = combine(to, from, u64::saturating_sub);
+        let delta = combine_counters(to, from, u64::saturating_sub);
         let per = |what: u64, of: u64| (of > 0).then(|| what as f64 / of as f64);
         let (cycles, payload) = (delta.proposals, delta.records * size);
         let syncs = delta.log_syncs + delta.vote_syncs;

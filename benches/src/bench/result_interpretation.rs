@@ -17,7 +17,7 @@ const P999_REQUESTS_MIN: u64 = 1000;
 
 /// Returns all warnings about a measurement.
 pub(super) fn warnings(outcome: &AppendBenchResult) -> Vec<String> {
-    let label = outcome.label();
+    let label = outcome.load_label();
     let elections = outcome.costs.elections.filter(|elections| *elections > 0);
     let elections = elections.map(|elections| {
         format!(
@@ -38,7 +38,7 @@ pub(super) fn warnings(outcome: &AppendBenchResult) -> Vec<String> {
 
 /// Returns a warning if the intended load was not achieved.
 pub(super) fn load_warning(outcome: &AppendBenchResult) -> Option<String> {
-    let (label, seconds) = (outcome.label(), outcome.seconds);
+    let (label, seconds) = (outcome.load_label(), outcome.seconds);
     let scheduled = outcome.rate.map(|rate| rate as f64 * seconds / outcome.batch as f64);
     let reason = rate_warning(scheduled, outcome.requests, outcome.unsent_requests.unwrap_or(0));
     if outcome.requests == 0 && reason.is_none() {
@@ -124,13 +124,17 @@ fn advice_for_group(group: &[&AppendBenchResult]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{append_result::example, resource_usage::BrokerResourceUsage},
+        super::{append_result::sample_result, resource_usage::BrokerResourceUsage},
         *,
     };
 
     #[test]
     fn advice_picks_the_smallest_batch_near_the_best_throughput() {
-        let outcomes = [example(1, 1, 2000.0), example(64, 16, 190_000.0), example(1024, 16, 200_000.0)];
+        let outcomes = [
+            sample_result(1, 1, 2000.0),
+            sample_result(64, 16, 190_000.0),
+            sample_result(1024, 16, 200_000.0),
+        ];
         let text = advice(&outcomes);
         let expected = "With 3 brokers on this machine and records of 256 bytes, sequential single-record appends \
                         reach 2,000/s; batches of 64, 16 in flight, give 190,000/s at p99 1.24 ms.";
@@ -145,7 +149,7 @@ mod tests {
             rate: Some(1000),
             requests,
             unsent_requests: Some(unsent),
-            ..example(10, 1, 0.0)
+            ..sample_result(10, 1, 0.0)
         };
         // 1,000 records/s in batches of 10 for 3 s: 300 requests.
         assert_eq!([300, 297, 296].map(|requests| load_warning(&open(requests, 0))), [None, None, None]);
@@ -163,15 +167,15 @@ mod tests {
 
     #[test]
     fn window_without_responses_produces_a_warning_and_no_advice() {
-        let silent = AppendBenchResult { requests: 0, records_per_s: None, ..example(1024, 4096, 0.0) };
+        let silent = AppendBenchResult { requests: 0, records_per_s: None, ..sample_result(1024, 4096, 0.0) };
         assert!(load_warning(&silent).unwrap().contains("no request completed in 3 s"));
         assert!(advice(&[silent]).is_empty());
-        assert_eq!(load_warning(&example(1, 1, 2000.0)), None);
+        assert_eq!(load_warning(&sample_result(1, 1, 2000.0)), None);
     }
 
     #[test]
     fn elections_drops_and_small_samples_produce_warnings() {
-        let steady = AppendBenchResult { requests: 5000, ..example(1, 1, 2000.0) };
+        let steady = AppendBenchResult { requests: 5000, ..sample_result(1, 1, 2000.0) };
         assert!(warnings(&steady).is_empty(), "{:?}", warnings(&steady));
         let costs = BrokerResourceUsage { elections: Some(1), ..BrokerResourceUsage::default() };
         let disturbed = AppendBenchResult { costs, relay_overflowed: 2, requests: 30, ..steady };
@@ -187,11 +191,12 @@ mod tests {
 
     #[test]
     fn advice_is_per_round_trip_and_skips_open_loops() {
-        let far = AppendBenchResult { rtt_us: Some(5000), ..example(64, 16, 9000.0) };
-        let open = AppendBenchResult { mode: "open", in_flight: None, rate: Some(5), ..example(64, 16, 9e9) };
-        let others = AppendBenchResult { rtt_us: None, ..example(64, 16, 9000.0) };
+        let far = AppendBenchResult { rtt_us: Some(5000), ..sample_result(64, 16, 9000.0) };
+        let open =
+            AppendBenchResult { mode: "open", in_flight: None, rate: Some(5), ..sample_result(64, 16, 9e9) };
+        let others = AppendBenchResult { rtt_us: None, ..sample_result(64, 16, 9000.0) };
         assert!(advice(&[others])[0].starts_with("With 3 brokers in the existing cluster and records"));
-        let text = advice(&[example(1, 1, 2000.0), far, open]);
+        let text = advice(&[sample_result(1, 1, 2000.0), far, open]);
         assert_eq!(text.len(), 2);
         assert!(
             text[1].contains("at a round trip of 5.00 ms and records of 256 bytes, batches of 64"),

@@ -43,7 +43,7 @@ pub(super) struct SweepResults {
 
 impl SweepResults {
     /// Derives the advice and the warnings from the results.
-    pub(super) fn analyze(&mut self, is_complete: bool) {
+    pub(super) fn derive_advice_and_warnings(&mut self, is_complete: bool) {
         self.advice = advice(&self.results);
         self.warnings = self.results.iter().flat_map(warnings).collect();
         if !is_complete {
@@ -51,17 +51,17 @@ impl SweepResults {
         }
     }
 
-    pub(super) fn text(&self) -> String {
+    pub(super) fn to_text(&self) -> String {
         let mut text = String::new();
         if let Some(limits) = &self.limits {
-            for (name, value) in limits.rows() {
+            for (name, value) in limits.table_rows() {
                 text.push_str(&format!("{name:<36}{value}\n"));
             }
             text.push('\n');
         }
-        text.push_str(&table(&self.results));
+        text.push_str(&format_table(&self.results));
         text.push('\n');
-        let shares = self.limits.iter().flat_map(|limits| limits.bound_comparisons(&self.results));
+        let shares = self.limits.iter().flat_map(|limits| limits.describe_bound_comparisons(&self.results));
         for sentence in shares.chain(self.advice.iter().chain(&self.warnings).cloned()) {
             text.push_str(&(sentence + "\n"));
         }
@@ -70,7 +70,7 @@ impl SweepResults {
 }
 
 /// Formats the measurements as a table.
-fn table(outcomes: &[AppendBenchResult]) -> String {
+fn format_table(outcomes: &[AppendBenchResult]) -> String {
     let mut table = Table::new([
         "brokers",
         "rtt",
@@ -99,7 +99,7 @@ fn table(outcomes: &[AppendBenchResult]) -> String {
         let is_steady = costs.elections.unwrap_or(0) == 0
             && outcome.relay_overflowed == 0
             && load_warning(outcome).is_none();
-        table.row(
+        table.add_row(
             if is_steady { RowStyle::Plain } else { RowStyle::Bad },
             [
                 outcome.brokers.to_string(),
@@ -120,17 +120,17 @@ fn table(outcomes: &[AppendBenchResult]) -> String {
             ],
         );
     }
-    table.text(0..15)
+    table.render_text(0..15)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::append_result::example, *};
+    use super::{super::append_result::sample_result, *};
 
     #[test]
     fn advice_and_progress_show_the_same_rate_as_the_table() {
-        let outcomes = [example(1, 1, 38.5), example(100, 1, 3849.5)];
-        let (table, advice) = (table(&outcomes), advice(&outcomes).concat());
+        let outcomes = [sample_result(1, 1, 38.5), sample_result(100, 1, 3849.5)];
+        let (table, advice) = (format_table(&outcomes), advice(&outcomes).concat());
         for (outcome, rate) in outcomes.iter().zip(["38.5", "3,850"]) {
             assert!(table.contains(&format!(" {rate} ")), "{table}");
             assert!(advice.contains(&format!(" {rate}/s")), "{advice}");
@@ -140,6 +140,6 @@ mod tests {
 
     #[test]
     fn table_has_one_row_per_result() {
-        assert_eq!(table(&[example(10, 1, 1e4), example(1, 1, 1e3)]).lines().count(), 3);
+        assert_eq!(format_table(&[sample_result(10, 1, 1e4), sample_result(1, 1, 1e3)]).lines().count(), 3);
     }
 }

@@ -14,7 +14,7 @@ use sequor_cli::local_cluster::{
 };
 use sequor_cli_common::{
     connection,
-    exit_codes::{CliError, CliExitCode, cannot},
+    exit_codes::{CliError, CliExitCode, cannot_error},
     global_flags::GlobalArgs,
 };
 use sequor_client::{Client, Config};
@@ -56,24 +56,24 @@ pub(super) struct ClusterArgs {
     pub(super) dir: Option<PathBuf>,
 
     /// Set a configuration key of the brokers. Can be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::admin::serve::parse_assignment)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::admin::serve::parse_config_override)]
     pub(super) set: Vec<(String, String)>,
 }
 
 impl ClusterArgs {
     /// Starts the cluster, or connects to the existing one.
-    pub(super) async fn target(
+    pub(super) async fn start_or_connect(
         &self,
         work_dir: &WorkDir,
         global: &GlobalArgs,
         progress: &SweepProgress,
     ) -> Result<ClusterUnderTest, CliError> {
         if self.existing {
-            return ClusterUnderTest::existing(global).await;
+            return ClusterUnderTest::connect_to_existing(global).await;
         }
         let latency = NetworkLatency { rtt: self.rtt, remote_client: self.remote_client };
-        let setup = ClusterSetup { brokers: self.brokers, latency };
-        progress.start("starting a cluster");
+        let setup = ClusterSetup { broker_count: self.brokers, latency };
+        progress.show_activity("starting a cluster");
         ClusterUnderTest::start(work_dir, setup, &self.set, (global, progress)).await
     }
 }
@@ -83,12 +83,12 @@ pub(super) fn create_work_dir(dir: Option<&PathBuf>) -> Result<WorkDir, CliError
     let Some(dir) = dir else { return WorkDir::new(None, "sequor-bench-") };
     let named = dir.display().to_string();
     if !dir.is_dir() {
-        return Err(CliExitCode::Usage.because(format!(
+        return Err(CliExitCode::Usage.with_message(format!(
             "directory {named} does not exist: create it on the disk that you want to measure"
         )));
     }
     let own = tempfile::Builder::new().prefix("sequor-bench-").tempdir_in(dir);
-    let own = own.map_err(cannot(format_args!("create a directory for clusters in {named}")))?;
+    let own = own.map_err(cannot_error(format_args!("create a directory for clusters in {named}")))?;
     Ok(WorkDir::Temporary(own))
 }
 
@@ -111,7 +111,7 @@ impl ClusterUnderTest {
         (global, progress): (&GlobalArgs, &SweepProgress),
     ) -> Result<Self, CliError> {
         let dir = work_dir.path().join(CLUSTER);
-        let count = usize::try_from(setup.brokers).expect("the count is bounded");
+        let count = usize::try_from(setup.broker_count).expect("the count is bounded");
         let (cluster, client) = BenchCluster::start(&dir, count, setup.latency, set, global).await?;
         if !setup.latency.rtt.is_zero() {
             let (rtt, RaftTimeouts { heartbeat_ms, election_ms }) =
@@ -120,14 +120,15 @@ impl ClusterUnderTest {
                 "round trip {rtt}: heartbeats every {heartbeat_ms} ms, election timeout of at least {election_ms} ms"
             ));
         }
-        Ok(Self { client, config: cluster.config.clone(), cluster: Some(cluster), setup })
+        Ok(Self { client, config: cluster.client_config.clone(), cluster: Some(cluster), setup })
     }
 
     /// Connects to the running cluster of the current context.
-    pub(super) async fn existing(global: &GlobalArgs) -> Result<Self, CliError> {
-        let config = client_config(connection::config(global)?, global)?;
+    pub(super) async fn connect_to_existing(global: &GlobalArgs) -> Result<Self, CliError> {
+        let config = client_config(connection::load_client_config(global)?, global)?;
         let client = Client::connect(&config).await?;
-        let setup = ClusterSetup { brokers: config.brokers.len() as u64, latency: NetworkLatency::default() };
+        let setup =
+            ClusterSetup { broker_count: config.brokers.len() as u64, latency: NetworkLatency::default() };
         Ok(Self { client, config, cluster: None, setup })
     }
 
@@ -147,15 +148,15 @@ impl ClusterUnderTest {
     }
 
     /// Returns the brokers' process IDs, or `None` for an existing cluster.
-    pub(super) fn processes(&self) -> Option<Vec<u32>> {
-        self.cluster.as_ref().map(BenchCluster::processes)
+    pub(super) fn broker_pids(&self) -> Option<Vec<u32>> {
+        self.cluster.as_ref().map(BenchCluster::broker_pids)
     }
 
     /// Waits until the brokers stop writing to disk, and prints a warning on timeout. Does nothing for an existing
     /// cluster.
     pub(super) async fn wait_until_idle(&self, progress: &SweepProgress) {
         if let Some(cluster) = &self.cluster
-            && let Some(warning) = cluster.wait_until_idle().await
+            && let Some(warning) = cluster.wait_until_disks_idle().await
         {
             progress.print(&warning);
         }
@@ -167,7 +168,7 @@ impl ClusterUnderTest {
         window: MeasurementWindow,
         size: u64,
     ) -> Result<BrokerResourceUsage, CliError> {
-        let processes = self.processes();
+        let processes = self.broker_pids();
         let sample = || {
             ResourceSample::take(
                 &self.client,
@@ -180,7 +181,7 @@ impl ClusterUnderTest {
         let before = sample().await?;
         sleep(window.end.saturating_duration_since(Instant::now())).await;
         let after = sample().await?;
-        Ok(BrokerResourceUsage::between(&before, &after, self.setup.brokers, size))
+        Ok(BrokerResourceUsage::between(&before, &after, self.setup.broker_count, size))
     }
 
     /// Checks that all broker processes are still running.

@@ -28,7 +28,7 @@ use sequor_cli_common::{
 use serde::Serialize;
 
 use super::{
-    latency_recorder::{AckRecorder, LatencyPercentiles, histogram, latency, micros},
+    latency_recorder::{AckRecorder, LatencyPercentiles, latency_percentiles, micros, new_latency_histogram},
     load_generator::MeasurementWindow,
     output_format::{ResultFormat, format_latency, format_micros},
     parameter_sweep::{LoadMode, SweepPoint, integer_in_range},
@@ -107,7 +107,7 @@ impl StallRecorder {
         let slots = (window.end - window.start).as_millis().div_ceil(WINDOW.as_millis());
         Self {
             window,
-            histogram: histogram(),
+            histogram: new_latency_histogram(),
             windows: vec![
                 WindowStats::default();
                 usize::try_from(slots).expect("the run lasts at most a day")
@@ -189,7 +189,7 @@ struct HistogramBucket {
 }
 
 /// Groups the windows into power-of-two buckets by their maximum latency.
-fn bins(slots: &[WindowStats]) -> Vec<HistogramBucket> {
+fn bucket_by_max_latency(slots: &[WindowStats]) -> Vec<HistogramBucket> {
     let times: Vec<_> =
         slots.iter().filter(|slot| slot.requests > 0).map(|slot| slot.max_us.max(1)).collect();
     let (Some(min), Some(max)) = (times.iter().min(), times.iter().max()) else { return Vec::new() };
@@ -205,9 +205,9 @@ pub(super) async fn run(args: StallArgs, global: &GlobalArgs) -> Result<(), CliE
     let mut signals = ShutdownSignalListener::listen()?;
     let results = signals.run_until_signal(measure(&args, global)).await?;
     buffered_stdout::print_best_effort(&match args.output {
-        ResultFormat::Table => text(&results),
+        ResultFormat::Table => format_text(&results),
         ResultFormat::Json => serde_json::to_string(&results).expect("the results serialize to JSON") + "\n",
-        ResultFormat::Csv => csv(&results.windows),
+        ResultFormat::Csv => format_csv(&results.windows),
     })
 }
 
@@ -216,9 +216,13 @@ async fn measure(args: &StallArgs, global: &GlobalArgs) -> Result<StallResults, 
     let machine = HostInfo::read((!args.cluster.existing).then(|| work_dir.path()));
     let progress = SweepProgress::new(1);
     machine.warnings().iter().for_each(|warning| progress.print(warning));
-    let point = SweepPoint { batch: args.batch, size: args.size, load_mode: LoadMode::Rate(args.rate) };
-    let mut target = args.cluster.target(&work_dir, global, &progress).await?;
-    progress.start("running a steady load");
+    let point = SweepPoint {
+        batch_records: args.batch,
+        record_bytes: args.size,
+        load_mode: LoadMode::Rate(args.rate),
+    };
+    let mut target = args.cluster.start_or_connect(&work_dir, global, &progress).await?;
+    progress.show_activity("running a steady load");
     let length = Duration::from_secs(args.seconds);
     let trial = TrialResult::run(&mut target, &point, length, &progress, StallRecorder::new).await?;
     progress.finish();
@@ -236,19 +240,19 @@ impl StallResults {
     ) -> Self {
         let TrialResult {
             recorder: mut stalls,
-            unsent,
+            unsent_requests,
             resource_usage: costs,
             proxy_overflow_drops: overflowed,
         } = trial;
         let scheduled = args.rate as f64 * args.seconds as f64 / args.batch as f64;
-        let warning = rate_warning(Some(scheduled), stalls.completed_in_window, unsent);
+        let warning = rate_warning(Some(scheduled), stalls.completed_in_window, unsent_requests);
         // Count a gap that lasts until the end of the window.
         stalls.record_gap(stalls.last_ack_at.max(stalls.window.end));
         let (gap, started) = stalls.longest_gap;
         let requests = stalls.histogram.len();
         Self {
             machine,
-            brokers: target.setup.brokers,
+            brokers: target.setup.broker_count,
             rtt_us: target.rtt_us(),
             client_rtt_us: target.client_rtt_us(),
             rate: args.rate,
@@ -257,29 +261,29 @@ impl StallResults {
             seconds: args.seconds,
             requests,
             records: requests * args.batch,
-            latency: latency(&stalls.histogram, unsent),
+            latency: latency_percentiles(&stalls.histogram, unsent_requests),
             longest_gap_us: micros(gap),
             longest_gap_at_ms: micros(started - stalls.window.start) / 1000,
             stalled_windows: stalls.windows.iter().filter(|slot| slot.requests == 0).count() as u64,
             window_ms: WINDOW.as_millis() as u64,
-            histogram: bins(&stalls.windows),
+            histogram: bucket_by_max_latency(&stalls.windows),
             windows: stalls.windows,
             costs,
             relay_overflowed: overflowed,
-            unsent_requests: unsent,
+            unsent_requests,
             warnings: warning.into_iter().collect(),
         }
     }
 }
 
-fn csv(slots: &[WindowStats]) -> String {
+fn format_csv(slots: &[WindowStats]) -> String {
     let line = |(at, slot): (usize, &WindowStats)| {
         format!("{},{},{}\n", at as u128 * WINDOW.as_millis(), slot.requests, slot.max_us)
     };
     "at_ms,requests,max_us\n".to_owned() + &slots.iter().enumerate().map(line).collect::<String>()
 }
 
-fn text(results: &StallResults) -> String {
+fn format_text(results: &StallResults) -> String {
     let StallResults { latency, rate, batch, size, seconds, unsent_requests: unsent, .. } = results;
     let mut text = format!(
         "{} per second of {size} bytes, {batch} per request, for {seconds} s; {} brokers\n\n",
@@ -287,7 +291,7 @@ fn text(results: &StallResults) -> String {
         results.brokers
     );
     let mut table = Table::new(["p50", "p99", "p99.9", "longest", "longest gap", "at s", "stalled windows"]);
-    table.row(
+    table.add_row(
         RowStyle::Plain,
         [
             format_latency(latency.p50_us, *unsent),
@@ -299,7 +303,7 @@ fn text(results: &StallResults) -> String {
             format_thousands(results.stalled_windows),
         ],
     );
-    text.push_str(&table.text(0..7));
+    text.push_str(&table.render_text(0..7));
     text.push_str("\n100 ms windows by their maximum latency:\n\n");
     let max = results.histogram.iter().map(|bin| bin.windows).max().unwrap_or(1).max(1);
     for HistogramBucket { up_to_us, windows } in &results.histogram {
@@ -329,7 +333,11 @@ mod tests {
         let from = start + MS * 1000;
         let mut stalls = StallRecorder::new(MeasurementWindow { start: from, end: from + MS * 500 });
         let mut complete = |started: u32, at: u32| {
-            stalls.record(BatchAck { sent_at: start + MS * started, acked_at: start + MS * at, records: 1 });
+            stalls.record(BatchAck {
+                sent_at: start + MS * started,
+                acked_at: start + MS * at,
+                record_count: 1,
+            });
         };
         complete(900, 950);
         complete(1000, 1010);
@@ -351,9 +359,10 @@ mod tests {
     #[test]
     fn windows_are_bucketed_by_powers_of_two() {
         let slot = |max_us| WindowStats { requests: 1, max_us };
-        let bins = bins(&[slot(300), slot(400), slot(1025), slot(512), WindowStats::default()]);
+        let bins =
+            bucket_by_max_latency(&[slot(300), slot(400), slot(1025), slot(512), WindowStats::default()]);
         let buckets: Vec<_> = bins.iter().map(|bin| (bin.up_to_us, bin.windows)).collect();
         assert_eq!(buckets, [(512, 3), (1024, 0), (2048, 1)]);
-        assert_eq!(csv(&[slot(3), slot(4)]), "at_ms,requests,max_us\n0,1,3\n100,1,4\n");
+        assert_eq!(format_csv(&[slot(3), slot(4)]), "at_ms,requests,max_us\n0,1,3\n100,1,4\n");
     }
 }

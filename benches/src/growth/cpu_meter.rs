@@ -5,25 +5,27 @@
 use std::collections::BTreeMap;
 
 use procfs::process::Process;
-use sequor_cli_common::exit_codes::{CliError, cannot};
+use sequor_cli_common::exit_codes::{CliError, cannot_error};
 
 /// A running measurement of the CPU time of some processes. It omits threads that exit before the measurement ends; the
 /// servers do their work on long-lived threads.
 #[derive(Debug)]
 pub(super) struct CpuMeter {
-    processes: Vec<u32>,
-    start_ns: BTreeMap<i32, u64>,
+    pids: Vec<u32>,
+    start_cpu_ns_by_thread: BTreeMap<i32, u64>,
 }
 
 impl CpuMeter {
     pub(super) fn start(processes: &[u32]) -> Result<Self, CliError> {
-        Ok(Self { processes: processes.to_vec(), start_ns: thread_times_ns(processes)? })
+        Ok(Self { pids: processes.to_vec(), start_cpu_ns_by_thread: thread_times_ns(processes)? })
     }
 
     /// Returns the CPU time in milliseconds that the processes have used since the start.
-    pub(super) fn elapsed_ms(&self) -> Result<f64, CliError> {
-        let now = thread_times_ns(&self.processes)?;
-        let used = now.iter().map(|(thread, ns)| ns.saturating_sub(*self.start_ns.get(thread).unwrap_or(&0)));
+    pub(super) fn used_cpu_ms(&self) -> Result<f64, CliError> {
+        let now = thread_times_ns(&self.pids)?;
+        let used = now
+            .iter()
+            .map(|(thread, ns)| ns.saturating_sub(*self.start_cpu_ns_by_thread.get(thread).unwrap_or(&0)));
         Ok(used.sum::<u64>() as f64 / 1e6)
     }
 }
@@ -32,7 +34,8 @@ fn thread_times_ns(processes: &[u32]) -> Result<BTreeMap<i32, u64>, CliError> {
     let mut times = BTreeMap::new();
     for process in processes {
         let threads = Process::new(process.cast_signed()).and_then(|process| process.tasks());
-        let threads = threads.map_err(cannot(format_args!("read the CPU time of process {process}")))?;
+        let threads =
+            threads.map_err(cannot_error(format_args!("read the CPU time of process {process}")))?;
         times.extend(
             threads
                 .flatten()
@@ -40,7 +43,7 @@ fn thread_times_ns(processes: &[u32]) -> Result<BTreeMap<i32, u64>, CliError> {
         );
     }
     if times.is_empty() {
-        return Err(cannot("measure CPU time")("this kernel has no /proc/PID/schedstat"));
+        return Err(cannot_error("measure CPU time")("this kernel has no /proc/PID/schedstat"));
     }
     Ok(times)
 }

@@ -10,7 +10,7 @@ use std::{
 
 use sequor_cli::local_cluster::cluster::{LEADER_TIMEOUT, POLL_INTERVAL};
 use sequor_cli_common::{
-    exit_codes::{CliError, cannot},
+    exit_codes::{CliError, cannot_error},
     free_ports::free_addresses,
 };
 use tokio::time::{sleep, timeout};
@@ -30,10 +30,10 @@ const WRAPPER_SCRIPT: &str =
 pub(super) struct EtcdApiServers {
     pub(super) client: EtcdClient,
     /// The IDs of all processes that work for the client.
-    processes: Vec<u32>,
-    wrappers: Vec<ChildProcess>,
+    pids: Vec<u32>,
+    wrapper_processes: Vec<ChildProcess>,
     /// The file with the output of the server that was started last.
-    log: PathBuf,
+    last_log_path: PathBuf,
 }
 
 impl EtcdApiServers {
@@ -43,8 +43,9 @@ impl EtcdApiServers {
         settings: &PointSettings<'_>,
     ) -> Result<Self, CliError> {
         let address = free_addresses(1)?[0];
-        let mut servers = Self::new(address, cluster.processes());
-        let flags = [format!("--listen={address}"), format!("--context={}", cluster.context()?.display())];
+        let mut servers = Self::new(address, cluster.broker_pids());
+        let flags =
+            [format!("--listen={address}"), format!("--context={}", cluster.context_path()?.display())];
         servers.launch(&sibling_program("sequor-gateway")?, &flags, settings.dir.join("gateway.log"))?;
         servers.wait_until_ready().await?;
         Ok(servers)
@@ -52,7 +53,8 @@ impl EtcdApiServers {
 
     /// Starts an etcd cluster with default settings.
     pub(super) async fn start_etcd(program: &Path, settings: &PointSettings<'_>) -> Result<Self, CliError> {
-        let (clients, peers) = (free_addresses(settings.servers())?, free_addresses(settings.servers())?);
+        let (clients, peers) =
+            (free_addresses(settings.server_count())?, free_addresses(settings.server_count())?);
         let members: Vec<_> =
             peers.iter().map(|peer| format!("etcd-{}=http://{peer}", peer.port())).collect();
         let mut servers = Self::new(clients[clients.len() - 1], Vec::new());
@@ -67,7 +69,7 @@ impl EtcdApiServers {
                 format!("--advertise-client-urls=http://{client}"),
                 format!("--initial-cluster={}", members.join(",")),
             ];
-            if settings.is_short {
+            if settings.is_short_run {
                 flags.extend(["--heartbeat-interval=10", "--election-timeout=100"].map(str::to_owned));
             }
             servers.launch(program, &flags, settings.dir.join(format!("{name}.log")))?;
@@ -76,18 +78,23 @@ impl EtcdApiServers {
         Ok(servers)
     }
 
-    fn new(address: SocketAddr, processes: Vec<u32>) -> Self {
-        Self { client: EtcdClient::new(address), processes, wrappers: Vec::new(), log: PathBuf::new() }
+    fn new(address: SocketAddr, pids: Vec<u32>) -> Self {
+        Self {
+            client: EtcdClient::new(address),
+            pids,
+            wrapper_processes: Vec::new(),
+            last_log_path: PathBuf::new(),
+        }
     }
 
     fn launch(&mut self, program: &Path, flags: &[String], log: PathBuf) -> Result<(), CliError> {
         let command = [OsStr::new("-c"), OsStr::new(WRAPPER_SCRIPT), log.as_os_str(), program.as_os_str()];
         let mut wrapper =
             ChildProcess::start("sh", command.into_iter().chain(flags.iter().map(OsStr::new)), [])?;
-        self.processes
-            .push(wrapper.wait_until_ready()?.parse().map_err(cannot("read a server's process ID"))?);
-        self.wrappers.push(wrapper);
-        self.log = log;
+        self.pids
+            .push(wrapper.wait_until_ready()?.parse().map_err(cannot_error("read a server's process ID"))?);
+        self.wrapper_processes.push(wrapper);
+        self.last_log_path = log;
         Ok(())
     }
 
@@ -96,10 +103,10 @@ impl EtcdApiServers {
         let start = Instant::now();
         while !timeout(LEADER_TIMEOUT, self.client.put("ready")).await.is_ok_and(|put| put.is_ok()) {
             let has_exited = |process| !Path::new(&format!("/proc/{process}")).exists();
-            if start.elapsed() > LEADER_TIMEOUT || self.processes.iter().any(has_exited) {
-                let output = fs::read_to_string(&self.log).unwrap_or_default();
+            if start.elapsed() > LEADER_TIMEOUT || self.pids.iter().any(has_exited) {
+                let output = fs::read_to_string(&self.last_log_path).unwrap_or_default();
                 let last_line = output.lines().last().unwrap_or("it printed nothing");
-                return Err(cannot("start a server of etcd's API")(last_line));
+                return Err(cannot_error("start a server of etcd's API")(last_line));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -108,6 +115,6 @@ impl EtcdApiServers {
 
     /// Starts measuring the CPU time of all servers.
     pub(super) fn cpu_meter(&self) -> Result<CpuMeter, CliError> {
-        CpuMeter::start(&self.processes)
+        CpuMeter::start(&self.pids)
     }
 }

@@ -37,20 +37,21 @@ pub(super) struct MeasuredCluster {
     pub(super) client: Client,
     brokers: BenchCluster,
     /// The leader and its term at the start.
-    leadership: (BrokerId, Option<u64>),
+    initial_leader_and_term: (BrokerId, Option<u64>),
 }
 
 impl MeasuredCluster {
     /// Starts the brokers, and waits until they have preallocated their segments.
     pub(super) async fn start(settings: &PointSettings<'_>) -> Result<Self, CliError> {
-        let set = if settings.is_short { &SHORT_SETTINGS[..] } else { &TIMEOUTS };
+        let set = if settings.is_short_run { &SHORT_SETTINGS[..] } else { &TIMEOUTS };
         let set: Vec<_> = set.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
         let latency = NetworkLatency { rtt: Duration::ZERO, remote_client: false };
         let dir = settings.dir.join("sequor");
-        let start = BenchCluster::start(&dir, settings.servers(), latency, &set, settings.global);
+        let start = BenchCluster::start(&dir, settings.server_count(), latency, &set, settings.global);
         let (brokers, client) = Box::pin(start).await?;
-        let cluster = Self { leadership: leadership(&client).await?, client, brokers };
-        if !settings.is_short {
+        let cluster =
+            Self { initial_leader_and_term: fetch_leader_and_term(&client).await?, client, brokers };
+        if !settings.is_short_run {
             cluster.wait_until_idle().await;
         }
         Ok(cluster)
@@ -58,15 +59,15 @@ impl MeasuredCluster {
 
     /// Waits until the brokers have finished their background work, such as preallocating segments.
     pub(super) async fn wait_until_idle(&self) {
-        if let Some(warning) = self.brokers.wait_until_idle().await {
+        if let Some(warning) = self.brokers.wait_until_disks_idle().await {
             print_progress(&warning);
         }
     }
 
     /// Waits until no broker is preallocating its first segments.
-    pub(super) async fn wait_until_prepared(&self) -> Result<(), CliError> {
-        for broker in &self.brokers.config.brokers {
-            while self.client.status(broker.id, STATUS_TIMEOUT).await?.health.readiness
+    pub(super) async fn wait_until_preallocated(&self) -> Result<(), CliError> {
+        for broker in &self.brokers.client_config.brokers {
+            while self.client.cluster().status(broker.id, STATUS_TIMEOUT).await?.health.readiness
                 == BrokerReadiness::Preparing
             {
                 sleep(POLL_INTERVAL).await;
@@ -76,47 +77,58 @@ impl MeasuredCluster {
     }
 
     /// Connects `count` more clients, each with its own connections.
-    pub(super) async fn connect(&self, count: u64) -> Result<Vec<Client>, CliError> {
-        let connects = stream::iter(0..count).map(|_| Client::connect(&self.brokers.config));
+    pub(super) async fn connect_clients(&self, count: u64) -> Result<Vec<Client>, CliError> {
+        let connects = stream::iter(0..count).map(|_| Client::connect(&self.brokers.client_config));
         Ok(connects.buffer_unordered(CONCURRENT_CONNECTS_MAX).try_collect().await?)
     }
 
     /// Returns the path of the context file.
-    pub(super) fn context(&self) -> Result<PathBuf, CliError> {
-        Ok(ClusterDir::open(self.brokers.dir()).map_err(to_failure)?.context())
+    pub(super) fn context_path(&self) -> Result<PathBuf, CliError> {
+        Ok(ClusterDir::open(self.brokers.dir()).map_err(to_failure)?.context_path())
     }
 
-    pub(super) fn processes(&self) -> Vec<u32> {
-        self.brokers.processes()
+    pub(super) fn broker_pids(&self) -> Vec<u32> {
+        self.brokers.broker_pids()
     }
 
-    pub(super) fn leader_process(&self) -> u32 {
-        let position = self.brokers.config.brokers.iter().position(|broker| broker.id == self.leadership.0);
-        self.processes()[position.expect("the leader is one of the brokers")]
+    pub(super) fn leader_pid(&self) -> u32 {
+        let position = self
+            .brokers
+            .client_config
+            .brokers
+            .iter()
+            .position(|broker| broker.id == self.initial_leader_and_term.0);
+        self.broker_pids()[position.expect("the leader is one of the brokers")]
     }
 
     /// Starts measuring the CPU time of all brokers.
     pub(super) fn cpu_meter(&self) -> Result<CpuMeter, CliError> {
-        CpuMeter::start(&self.processes())
+        CpuMeter::start(&self.broker_pids())
     }
 
     pub(super) async fn leader_counters(&self) -> Result<BrokerCounters, CliError> {
-        Ok(self.client.status(self.leadership.0, STATUS_TIMEOUT).await?.status.counters)
+        Ok(self
+            .client
+            .cluster()
+            .status(self.initial_leader_and_term.0, STATUS_TIMEOUT)
+            .await?
+            .status
+            .counters)
     }
 
     /// Fails if a broker has exited or an election has taken place, because either distorts the measurement.
-    pub(super) async fn check_undisturbed(&mut self) -> Result<(), CliError> {
+    pub(super) async fn check_no_exit_or_election(&mut self) -> Result<(), CliError> {
         self.brokers.check_running()?;
-        if leadership(&self.client).await? != self.leadership {
+        if fetch_leader_and_term(&self.client).await? != self.initial_leader_and_term {
             let text = "an election disturbed the measurement: repeat it on an idle machine";
-            return Err(CliExitCode::Error.because(text));
+            return Err(CliExitCode::Error.with_message(text));
         }
         Ok(())
     }
 }
 
 /// Returns the leader and the highest term.
-async fn leadership(client: &Client) -> Result<(BrokerId, Option<u64>), CliError> {
-    let rows = cluster_status::fetch_rows(client, &client.config().brokers, STATUS_TIMEOUT).await;
-    Ok((BrokerId(cluster_status::leader(&rows)?), rows.iter().filter_map(|row| row.term).max()))
+async fn fetch_leader_and_term(client: &Client) -> Result<(BrokerId, Option<u64>), CliError> {
+    let rows = cluster_status::fetch_status_rows(client, &client.config().brokers, STATUS_TIMEOUT).await;
+    Ok((BrokerId(cluster_status::find_quorum_leader(&rows)?), rows.iter().filter_map(|row| row.term).max()))
 }

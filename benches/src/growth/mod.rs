@@ -34,8 +34,8 @@ use sequor_cli::{
     local_cluster::work_dir::WorkDir,
 };
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode, cannot},
-    global_flags::{GlobalArgs, OutputFormat, duration},
+    exit_codes::{CliError, CliExitCode, cannot_error},
+    global_flags::{GlobalArgs, OutputFormat, parse_duration},
     process_lifecycle::print_progress,
     signals::ShutdownSignalListener,
     terminal::{buffered_stdout, humanize::format_number},
@@ -66,7 +66,7 @@ pub(crate) struct GrowthArgs {
     #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
     etcd: PathBuf,
     /// How long `idle-leases` observes its largest size.
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
     idle_time: Duration,
     /// Run each row once, with one broker and a tiny load. This tests the command; the results mean nothing.
     #[arg(long)]
@@ -89,7 +89,7 @@ pub(crate) async fn run(args: &GrowthArgs, global: &GlobalArgs) -> Result<(), Cl
     if let Some(size) = args.point {
         return run_point(args, size, global).await;
     }
-    args.report.as_deref().map(bench_report::prepare).transpose()?;
+    args.report.as_deref().map(bench_report::prepare_report_dir).transpose()?;
     let machine = HostInfo::read(Some(&env::temp_dir()));
     let mut runner = PointRunner { args, failures: Vec::new() };
     let mut rows = Vec::new();
@@ -101,42 +101,43 @@ pub(crate) async fn run(args: &GrowthArgs, global: &GlobalArgs) -> Result<(), Cl
     warnings.extend(runner.failures.iter().cloned());
     let report = GrowthReport { warnings, machine, rows };
     buffered_stdout::print(&match args.output {
-        OutputFormat::Table => report.text(),
-        OutputFormat::Json => report.json(),
+        OutputFormat::Table => report.to_text(),
+        OutputFormat::Json => report.to_json(),
     })?;
     args.report.as_deref().map(|dir| report.write(dir)).transpose()?;
     match runner.failures.is_empty() {
         true => Ok(()),
-        false => Err(CliExitCode::Error.because(runner.failures.join("; "))),
+        false => Err(CliExitCode::Error.with_message(runner.failures.join("; "))),
     }
 }
 
 /// Measures one point in this process, and prints its value.
-async fn run_point(args: &GrowthArgs, size: u64, global: &GlobalArgs) -> Result<(), CliError> {
+async fn run_point(args: &GrowthArgs, load_size: u64, global: &GlobalArgs) -> Result<(), CliError> {
     let mut signals = ShutdownSignalListener::listen()?;
     let dir = WorkDir::new(None, "sequor-growth-")?;
     let settings = PointSettings {
-        size,
+        load_size,
         dir: dir.path(),
-        is_short: args.short,
+        is_short_run: args.short,
         idle_time: args.idle_time,
-        etcd: args.on_etcd.then_some(&args.etcd),
+        etcd_program: args.on_etcd.then_some(&args.etcd),
         global,
     };
     let (mut stdin, mut sink) = (io::stdin(), io::sink());
     let value = tokio::select! {
-        value = signals.run_until_signal(loads::measure(args.only[0], &settings)) => value?,
-        _ = io::copy(&mut stdin, &mut sink) => return Err(CliExitCode::Error.because("the parent process has exited")),
+        value = signals.run_until_signal(loads::measure_point(args.only[0], &settings)) => value?,
+        _ = io::copy(&mut stdin, &mut sink) => return Err(CliExitCode::Error.with_message("the parent process has exited")),
     };
     buffered_stdout::print(&format!("{}\n", serde_json::json!(value)))
 }
 
 /// Returns the path of a program of this build.
 fn sibling_program(name: &str) -> Result<PathBuf, CliError> {
-    let path = env::current_exe().map_err(cannot("find the path of this executable"))?.with_file_name(name);
+    let path =
+        env::current_exe().map_err(cannot_error("find the path of this executable"))?.with_file_name(name);
     if !path.exists() {
         let text = format!("{} does not exist: run `cargo build --release --workspace`", path.display());
-        return Err(CliExitCode::Error.because(text));
+        return Err(CliExitCode::Error.with_message(text));
     }
     Ok(path)
 }
@@ -152,12 +153,12 @@ impl PointRunner<'_> {
         let (args, definition) = (self.args, row.definition());
         let mut sizes = match (args.sizes.is_empty(), args.short) {
             (false, _) => args.sizes.clone(),
-            (true, false) => definition.sizes.to_vec(),
+            (true, false) => definition.load_sizes.to_vec(),
             (true, true) => vec![2],
         };
         sizes.sort_unstable();
         sizes.dedup();
-        let own = env::current_exe().map_err(cannot("find the path of this executable"))?;
+        let own = env::current_exe().map_err(cannot_error("find the path of this executable"))?;
         let mut points = Vec::new();
         for &size in &sizes {
             let divisor = if Some(&size) == sizes.last() { 1 } else { SMALLER_SIZE_IDLE_DIVISOR };
@@ -185,8 +186,8 @@ impl PointRunner<'_> {
     /// Runs the process of a point, and returns the value that it prints, or `None` if it fails.
     async fn run_process(&mut self, mut command: Command, label: &str) -> Result<Option<f64>, CliError> {
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut child =
-            child.map_err(cannot(format_args!("start {}", command.as_std().get_program().display())))?;
+        let mut child = child
+            .map_err(cannot_error(format_args!("start {}", command.as_std().get_program().display())))?;
         // The pipe closes when this process exits. The child then stops its servers and deletes their files.
         let _stdin = child.stdin.take();
         let output = child.wait_with_output().await?;

@@ -31,61 +31,67 @@ pub(super) struct GrowthReport {
 }
 
 impl GrowthReport {
-    pub(super) fn json(&self) -> String {
+    pub(super) fn to_json(&self) -> String {
         serde_json::to_string_pretty(self).expect("all map keys are strings") + "\n"
     }
 
-    pub(super) fn text(&self) -> String {
+    pub(super) fn to_text(&self) -> String {
         let (mut points, mut targets) = (Table::new(POINTS_HEADER), Table::new(TARGETS_HEADER));
         for row in &self.rows {
-            point_cells(row).for_each(|cells| points.row(RowStyle::Plain, cells));
+            point_cells(row).for_each(|cells| points.add_row(RowStyle::Plain, cells));
             let style =
                 row.met.map_or(RowStyle::Plain, |met| if met { RowStyle::Good } else { RowStyle::Bad });
-            targets.row(style, target_cells(row));
+            targets.add_row(style, target_cells(row));
         }
         let warnings: String = self.warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
-        format!("{warnings}{}\n{}", points.text(1..5), targets.text(1..3))
+        format!("{warnings}{}\n{}", points.render_text(1..5), targets.render_text(1..3))
     }
 
     /// Writes the page, the JSON output and each row's chart into a prepared directory.
     pub(super) fn write(&self, dir: &Path) -> Result<(), CliError> {
         let mut page = HtmlPage::new("How sequor's costs grow", &self.warnings);
-        page.table(&TARGETS_HEADER, self.rows.iter().map(target_cells));
+        page.add_table(&TARGETS_HEADER, self.rows.iter().map(target_cells));
         for row in &self.rows {
             let chart = chart(row);
-            page.chart(&chart);
-            page.table(&POINTS_HEADER, point_cells(row));
+            page.add_chart(&chart);
+            page.add_table(&POINTS_HEADER, point_cells(row));
             let chart = Chart { warnings: self.warnings.clone(), ..chart };
-            bench_report::write(dir, &format!("{}.svg", row.row.name()), &chart.svg())?;
+            bench_report::write_report_file(dir, &format!("{}.svg", row.row.name()), &chart.render_svg())?;
         }
-        page.heading("Machine");
-        page.key_value_table(&self.machine.rows());
-        bench_report::write(dir, "results.json", &self.json())?;
-        bench_report::write(dir, PAGE_FILE, &page.render()).map(drop)
+        page.add_heading("Machine");
+        page.add_key_value_table(&self.machine.labelled_values());
+        bench_report::write_report_file(dir, "results.json", &self.to_json())?;
+        bench_report::write_report_file(dir, PAGE_FILE, &page.render()).map(drop)
     }
 }
 
-fn cell(value: Option<f64>) -> String {
+fn format_cell(value: Option<f64>) -> String {
     value.map_or_else(|| "-".to_owned(), format_number)
 }
 
 fn point_cells(row: &RowResult) -> impl Iterator<Item = Vec<String>> {
     row.points.iter().map(|point| {
-        let [baseline, this_build, etcd] = [point.baseline, point.this_build, point.etcd].map(cell);
+        let [baseline, this_build, etcd] = [point.baseline, point.this_build, point.etcd].map(format_cell);
         vec![row.row.name(), format_thousands(point.size), baseline, this_build, etcd, row.unit.to_owned()]
     })
 }
 
 fn target_cells(row: &RowResult) -> Vec<String> {
     let met = row.met.map_or("-", |met| if met { "yes" } else { "no" });
-    vec![row.row.name(), cell(row.baseline), cell(row.this_build), met.to_owned(), row.target.clone()]
+    vec![
+        row.row.name(),
+        format_cell(row.baseline),
+        format_cell(row.this_build),
+        met.to_owned(),
+        row.target.clone(),
+    ]
 }
 
 fn chart(row: &RowResult) -> Chart {
     let definition = row.row.definition();
-    let line = |name: &str, colour, value: fn(&Point) -> Option<f64>| {
+    let line = |name: &str, colour_index, value: fn(&Point) -> Option<f64>| {
         let points = row.points.iter().filter_map(|point| Some((point.size as f64, value(point)?)));
-        DataSeries { name: name.to_owned(), points: points.collect(), colour, is_dashed: false }
+        DataSeries { name: name.to_owned(), points: points.collect(), colour_index, is_dashed: false }
     };
     let mut lines = vec![
         line("this build", 0, |point| point.this_build),

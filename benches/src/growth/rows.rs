@@ -47,10 +47,10 @@ pub(super) enum Target {
 pub(super) struct RowDefinition {
     pub(super) title: &'static str,
     /// The unit of the measured value.
-    pub(super) unit: &'static str,
+    pub(super) value_unit: &'static str,
     /// What the sizes count.
     pub(super) size_unit: &'static str,
-    pub(super) sizes: [u64; 3],
+    pub(super) load_sizes: [u64; 3],
     pub(super) target: Target,
 }
 
@@ -61,7 +61,7 @@ impl Row {
     }
 
     pub(super) fn definition(self) -> RowDefinition {
-        let (title, unit, size_unit, sizes, target) = match self {
+        let (title, value_unit, size_unit, load_sizes, target) = match self {
             Self::IdleLeases => (
                 "Log written by an idle broker, extrapolated to a day",
                 "MB a day",
@@ -175,7 +175,7 @@ impl Row {
                 Target::AtMost(100.0),
             ),
         };
-        RowDefinition { title, unit, size_unit, sizes, target }
+        RowDefinition { title, value_unit, size_unit, load_sizes, target }
     }
 }
 
@@ -200,7 +200,7 @@ impl Target {
     }
 
     /// Returns the figure of one build that the limit applies to, or `None` if a value that it needs is missing.
-    fn figure(self, points: &[Point], build: fn(&Point) -> Option<f64>) -> Option<f64> {
+    fn value_to_compare(self, points: &[Point], build: fn(&Point) -> Option<f64>) -> Option<f64> {
         let (largest, smaller) = points.split_last()?;
         let value = build(largest)?;
         Some(match self {
@@ -257,9 +257,9 @@ pub(super) struct RowResult {
 impl RowResult {
     /// Evaluates points, which must be in ascending order of size.
     pub(super) fn new(row: Row, points: Vec<Point>) -> Self {
-        let RowDefinition { unit, target, .. } = row.definition();
-        let baseline = target.figure(&points, |point| point.baseline);
-        let this_build = target.figure(&points, |point| point.this_build);
+        let RowDefinition { value_unit: unit, target, .. } = row.definition();
+        let baseline = target.value_to_compare(&points, |point| point.baseline);
+        let this_build = target.value_to_compare(&points, |point| point.this_build);
         // The verdict follows the printed figure: one lease renewal among 1,000 calls does not fail `once-entries`.
         let met =
             this_build.map(|it| it <= target.limit() || format_number(it) == format_number(target.limit()));
@@ -279,7 +279,8 @@ mod tests {
             this_build: Some(value),
             etcd: Some(4.0),
         };
-        let result = RowResult::new(row, row.definition().sizes.into_iter().zip(values).map(point).collect());
+        let result =
+            RowResult::new(row, row.definition().load_sizes.into_iter().zip(values).map(point).collect());
         (result.baseline, result.this_build, result.met)
     }
 

@@ -35,7 +35,7 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use clap::Subcommand;
 use sequor_cli_common::{
-    exit_codes::{CliError, cannot},
+    exit_codes::{CliError, cannot_error},
     signals::ShutdownSignalListener,
 };
 
@@ -93,21 +93,21 @@ pub(crate) async fn run(args: NullLogArgs) -> Result<(), CliError> {
             // A signal cancels the run, which removes its logs.
             signals.run_until_signal(runner::run(args)).await
         }
-        Command::Follower(args) => node(args, false).await,
-        Command::Leader(args) => node(args, true).await,
+        Command::Follower(args) => run_node(args, false).await,
+        Command::Leader(args) => run_node(args, true).await,
     }
 }
 
-async fn node(args: NodeArgs, is_leader: bool) -> Result<(), CliError> {
+async fn run_node(args: NodeArgs, is_leader: bool) -> Result<(), CliError> {
     exit_on_stdin_eof();
     let identity =
-        quic_endpoints::SelfSignedCert::load(&args.certs).map_err(cannot("read the certificate"))?;
+        quic_endpoints::SelfSignedCert::load(&args.certs).map_err(cannot_error("read the certificate"))?;
     let endpoint = quic_endpoints::endpoint(args.listen, Some(&identity))?;
     let segments = match args.in_place {
-        true => preallocated_segments::SegmentAllocator::open_in_place(&args.data, args.segment_bytes)?,
+        true => preallocated_segments::SegmentAllocator::open_single_segment(&args.data, args.segment_bytes)?,
         false => preallocated_segments::SegmentAllocator::open(&args.data, args.segment_bytes)?,
     };
-    let writer = writer_thread::start(segments)?;
+    let writer = writer_thread::spawn_writer(segments)?;
     println!("ready");
     let result = match is_leader {
         true => node::run_leader(&endpoint, writer, &args.follower, &identity).await,

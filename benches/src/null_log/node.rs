@@ -28,8 +28,8 @@ pub(crate) async fn run_follower(
     let leader = endpoint.accept().await.ok_or("the endpoint is closed")?.await?;
     let (acks, mut data) = leader.accept_bi().await?;
     tokio::spawn(send_acks(acks, writer.durable_bytes(), 0));
-    while let Some(chunks) = read(&mut data).await? {
-        chunks.into_iter().for_each(|chunk| writer.store(chunk));
+    while let Some(chunks) = read_available_chunks(&mut data).await? {
+        chunks.into_iter().for_each(|chunk| writer.queue_chunk(chunk));
     }
     Ok(())
 }
@@ -59,16 +59,16 @@ pub(crate) async fn run_leader(
         counts.push(acked);
     }
     let (quorum, committed) = watch::channel(0);
-    tokio::spawn(commit(counts, quorum));
+    tokio::spawn(track_quorum_bytes(counts, quorum));
     let mut stored = 0;
     loop {
         let client = endpoint.accept().await.ok_or("the endpoint is closed")?.await?;
         let (acks, mut data) = client.accept_bi().await?;
         let ack_task = tokio::spawn(send_acks(acks, committed.clone(), stored));
-        while let Ok(Some(mut chunks)) = read(&mut data).await {
+        while let Ok(Some(mut chunks)) = read_available_chunks(&mut data).await {
             stored += chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
             // Start the local write first, because it takes longest.
-            chunks.iter().for_each(|chunk| writer.store(chunk.clone()));
+            chunks.iter().for_each(|chunk| writer.queue_chunk(chunk.clone()));
             for (at, stream) in streams.iter_mut().enumerate() {
                 match at + 1 == followers.len() {
                     true => stream.write_all_chunks(&mut chunks).await?,
@@ -81,7 +81,7 @@ pub(crate) async fn run_leader(
 }
 
 /// Reads all chunks that have arrived, waiting for at least one. Returns `None` at the end of the stream.
-async fn read(stream: &mut RecvStream) -> Result<Option<Vec<Bytes>>, ReadError> {
+async fn read_available_chunks(stream: &mut RecvStream) -> Result<Option<Vec<Bytes>>, ReadError> {
     let mut chunks = vec![Bytes::new(); READ_CHUNKS_MAX];
     let Some(count) = stream.read_chunks(&mut chunks).await? else { return Ok(None) };
     chunks.truncate(count);
@@ -113,7 +113,7 @@ async fn receive_acks(mut stream: RecvStream, count: watch::Sender<u64>) -> Resu
 }
 
 /// Tracks the number of bytes that a quorum has stored.
-async fn commit(mut counts: Vec<watch::Receiver<u64>>, quorum: watch::Sender<u64>) {
+async fn track_quorum_bytes(mut counts: Vec<watch::Receiver<u64>>, quorum: watch::Sender<u64>) {
     loop {
         let mut sorted: Vec<u64> = counts.iter_mut().map(|count| *count.borrow_and_update()).collect();
         sorted.sort_unstable();

@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use sequor_cli_common::exit_codes::{CliError, cannot};
+use sequor_cli_common::exit_codes::{CliError, cannot_error};
 use sequor_wal::{Disk, FixedSizeFile, IoPriority, LogSettings, PageCacheTracker, disk::mmap::MmapDisk};
 
 /// Number of recently written bytes that stay in the page cache, as on sequor's followers.
@@ -28,13 +28,13 @@ const WARM_BYTES: usize = 1 << 20;
 pub(crate) struct SegmentAllocator {
     /// The preallocated spare segments. `None` in in-place mode.
     spares: Option<mpsc::Receiver<Arc<dyn FixedSizeFile>>>,
-    active: Arc<dyn FixedSizeFile>,
-    position: u64,
+    active_segment: Arc<dyn FixedSizeFile>,
+    write_position: u64,
     alignment: u64,
     zeros: Bytes,
     /// Tracks written pages in order to evict them from the page cache, as on a sequor follower. The data is never
     /// read.
-    cached: PageCacheTracker,
+    page_cache: PageCacheTracker,
 }
 
 impl SegmentAllocator {
@@ -44,19 +44,20 @@ impl SegmentAllocator {
     /// # Errors
     /// Fails if the directory cannot be used, or a thread or segment cannot be created.
     pub(crate) fn open(directory: &Path, bytes: u64) -> Result<Self, CliError> {
-        let disk = MmapDisk::open(directory).map_err(cannot("use the directory of the log"))?;
-        let spares = LogSettings::default().spares;
+        let disk = MmapDisk::open(directory).map_err(cannot_error("use the directory of the log"))?;
+        let spares = LogSettings::default().spare_segments;
         // The preallocation thread holds one spare segment while it blocks on the channel, and the channel holds the
         // rest.
         let (segment_tx, ready) = mpsc::sync_channel(spares - 1);
         let (created, filled) = mpsc::channel();
         let fill = move || preallocate(&disk, bytes, &created, &segment_tx);
         let filler = thread::Builder::new().name("null-filler".into()).spawn(fill);
-        filler.map_err(cannot("start a thread"))?;
-        let active = ready.recv().map_err(cannot("get a segment: the preallocation thread has exited"))?;
+        filler.map_err(cannot_error("start a thread"))?;
+        let active =
+            ready.recv().map_err(cannot_error("get a segment: the preallocation thread has exited"))?;
         (0..=spares)
             .try_for_each(|_| filled.recv())
-            .map_err(cannot("get a segment: the preallocation thread has exited"))?;
+            .map_err(cannot_error("get a segment: the preallocation thread has exited"))?;
         Ok(Self::new(active, Some(ready)))
     }
 
@@ -64,23 +65,31 @@ impl SegmentAllocator {
     ///
     /// # Errors
     /// Fails if the segment cannot be created or read.
-    pub(crate) fn open_in_place(directory: &Path, bytes: u64) -> Result<Self, CliError> {
-        let created = MmapDisk::open(directory).map_err(cannot("use the directory of the log"))?.create(
-            &file_name(1),
-            bytes,
-            &IoPriority::high(),
-        );
-        let active = created.map_err(cannot("create a segment"))?;
-        warm(&*active).map_err(cannot("read a segment"))?;
+    pub(crate) fn open_single_segment(directory: &Path, bytes: u64) -> Result<Self, CliError> {
+        let created = MmapDisk::open(directory)
+            .map_err(cannot_error("use the directory of the log"))?
+            .create(&file_name(1), bytes, &IoPriority::high());
+        let active = created.map_err(cannot_error("create a segment"))?;
+        load_into_page_cache(&*active).map_err(cannot_error("read a segment"))?;
         Ok(Self::new(active, None))
     }
 
-    fn new(active: Arc<dyn FixedSizeFile>, ready: Option<mpsc::Receiver<Arc<dyn FixedSizeFile>>>) -> Self {
+    fn new(
+        active_segment: Arc<dyn FixedSizeFile>,
+        ready: Option<mpsc::Receiver<Arc<dyn FixedSizeFile>>>,
+    ) -> Self {
         let alignment = LogSettings::default().alignment;
         let zeros = vec![0; usize::try_from(alignment).expect("a few sectors")].into();
-        let mut cached = PageCacheTracker::default();
-        cached.set_limit(ready.is_some().then_some(CACHED_BYTES));
-        Self { spares: ready, active, position: 0, alignment: alignment.into(), zeros, cached }
+        let mut page_cache = PageCacheTracker::default();
+        page_cache.set_limit(ready.is_some().then_some(CACHED_BYTES));
+        Self {
+            spares: ready,
+            active_segment,
+            write_position: 0,
+            alignment: alignment.into(),
+            zeros,
+            page_cache,
+        }
     }
 
     /// Writes one block, padded to whole sectors, and syncs it. Rolls to the next segment if the block does not fit.
@@ -91,32 +100,34 @@ impl SegmentAllocator {
         let bytes: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         let padded = bytes.next_multiple_of(self.alignment);
         chunks.push(self.zeros.slice(..usize::try_from(padded - bytes).expect("less than a sector")));
-        if padded > self.active.bytes() - self.position {
+        if padded > self.active_segment.bytes() - self.write_position {
             if let Some(ready) = &self.spares {
-                self.active =
-                    ready.recv().map_err(cannot("get a segment: the preallocation thread has exited"))?;
+                self.active_segment = ready
+                    .recv()
+                    .map_err(cannot_error("get a segment: the preallocation thread has exited"))?;
             }
-            self.position = 0;
+            self.write_position = 0;
         }
-        if let Some(stale) = self.cached.next_eviction() {
+        if let Some(stale) = self.page_cache.next_eviction() {
             stale.evict();
         }
         let written = match self.spares {
             Some(_) => {
-                self.cached.record_write(&self.active, self.position..self.position + padded);
-                self.active.append_at(self.position, &chunks)
+                self.page_cache
+                    .record_write(&self.active_segment, self.write_position..self.write_position + padded);
+                self.active_segment.append_at(self.write_position, &chunks)
             }
-            None => self.active.write_at(self.position, &chunks),
+            None => self.active_segment.write_at(self.write_position, &chunks),
         };
-        let synced = written.and_then(|()| self.active.sync());
-        synced.map_err(cannot("write to the log"))?;
-        self.position += padded;
+        let synced = written.and_then(|()| self.active_segment.sync());
+        synced.map_err(cannot_error("write to the log"))?;
+        self.write_position += padded;
         Ok(())
     }
 }
 
 /// Loads a whole file into the page cache.
-fn warm(region: &dyn FixedSizeFile) -> io::Result<()> {
+fn load_into_page_cache(region: &dyn FixedSizeFile) -> io::Result<()> {
     let mut chunk = vec![0; WARM_BYTES];
     for position in (0..region.bytes()).step_by(WARM_BYTES) {
         let bytes =
@@ -163,17 +174,17 @@ mod tests {
             let file = dir.path().join(file_name(number as u64));
             std::fs::metadata(file).is_ok_and(|file| file.len() == 1 << 20)
         };
-        let spares = LogSettings::default().spares;
+        let spares = LogSettings::default().spare_segments;
         assert!((1..=1 + spares).all(is_complete) && !is_complete(2 + spares));
     }
 
     #[test]
     fn in_place_mode_uses_one_segment() {
         let dir = tempfile::tempdir().unwrap();
-        let mut segments = SegmentAllocator::open_in_place(dir.path(), 2048).unwrap();
+        let mut segments = SegmentAllocator::open_single_segment(dir.path(), 2048).unwrap();
         for byte in [1, 2, 3] {
             segments.append(vec![Bytes::from(vec![byte; 1100])]).unwrap();
-            assert_eq!(segments.position, 1536);
+            assert_eq!(segments.write_position, 1536);
         }
         let only = std::fs::read(dir.path().join(file_name(1))).unwrap();
         assert!(only.len() == 2048 && only[..1100].iter().all(|byte| *byte == 3));
@@ -185,11 +196,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut segments = SegmentAllocator::open(dir.path(), 2048).unwrap();
         segments.append(vec![Bytes::from_static(&[1; 700]), Bytes::from_static(&[2; 700])]).unwrap();
-        assert_eq!(segments.position, 1536);
+        assert_eq!(segments.write_position, 1536);
         segments.append(vec![Bytes::from_static(&[3; 512])]).unwrap();
-        assert_eq!(segments.position, 2048);
+        assert_eq!(segments.write_position, 2048);
         segments.append(vec![Bytes::from_static(&[4; 513])]).unwrap();
-        assert_eq!(segments.position, 1024);
+        assert_eq!(segments.write_position, 1024);
         let first = std::fs::read(dir.path().join(format!("segment-{:020}", 1))).unwrap();
         assert_eq!(first.len(), 2048);
         assert!(first[..700].iter().all(|byte| *byte == 1) && first[700..1400].iter().all(|byte| *byte == 2));

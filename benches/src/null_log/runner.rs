@@ -11,7 +11,7 @@ use std::{
 use clap::ValueEnum;
 use sequor_cli::bench_report::host_info::HostInfo;
 use sequor_cli_common::{
-    exit_codes::{CliError, cannot},
+    exit_codes::{CliError, cannot_error},
     free_ports::free_addresses,
 };
 use sequor_transport::quic::QuicEndpointRole;
@@ -85,7 +85,7 @@ pub(crate) async fn run(args: RunArgs) -> Result<(), CliError> {
     for point in &args.point {
         let measurement = measure(&args, *point).await?;
         if matches!(args.output, OutputFormat::Table) {
-            println!("{}", line(&measurement));
+            println!("{}", format_measurement(&measurement));
         }
         measurements.results.push(measurement);
     }
@@ -95,7 +95,7 @@ pub(crate) async fn run(args: RunArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-fn line(measurement: &Measurement) -> String {
+fn format_measurement(measurement: &Measurement) -> String {
     let Measurement { records_per_s, p50_us, p99_us, p999_us, .. } = measurement;
     let cpu = |us: Option<f64>| us.map_or_else(|| "-".to_owned(), |us| format!("{us:.2}"));
     format!(
@@ -113,24 +113,27 @@ async fn measure(args: &RunArgs, point: LoadPoint) -> Result<Measurement, CliErr
         Some(data) => fs::create_dir_all(data).and_then(|()| tempfile::tempdir_in(data)),
         None => tempfile::tempdir(),
     };
-    let dir = dir.map_err(cannot("create a directory for the logs"))?;
+    let dir = dir.map_err(cannot_error("create a directory for the logs"))?;
     let identity = SelfSignedCert::create(dir.path())?;
     let addresses = free_addresses(NODES)?;
     let nodes = start_nodes(args, dir.path(), &addresses)?;
     let endpoint = quic_endpoints::endpoint((Ipv4Addr::LOCALHOST, 0).into(), None)?;
     let leader =
         quic_endpoints::connect(&endpoint, addresses[0], &identity, QuicEndpointRole::Client).await?;
-    let mut load =
-        ClosedLoopLoad::new(leader.open_bi().await.map_err(cannot("reach the leader"))?, point, args.size);
+    let mut load = ClosedLoopLoad::new(
+        leader.open_bi().await.map_err(cannot_error("reach the leader"))?,
+        point,
+        args.size,
+    );
     load.run(WARM_UP).await?;
-    let processes: Vec<_> = nodes.iter().map(ChildProcess::id).collect();
+    let processes: Vec<_> = nodes.iter().map(ChildProcess::pid).collect();
     let used = || (cpu_us(&[std::process::id()]), cpu_us(&processes));
     let before = used();
     let (stats, seconds) = load.run(Duration::from_secs(args.seconds)).await?;
     let after = used();
     let (own, nodes_us) = (cpu_us_between(before.0, after.0), cpu_us_between(before.1, after.1));
     let measurement = stats.to_measurement(point, args.size, seconds);
-    let each = |us: Option<u64>| per_record(us?, stats.requests() * point.batch);
+    let each = |us: Option<u64>| us_per_record(us?, stats.requests() * point.batch);
     Ok(Measurement {
         client_cpu_us_per_record: each(own),
         broker_cpu_us_per_record: each(nodes_us),
@@ -140,12 +143,12 @@ async fn measure(args: &RunArgs, point: LoadPoint) -> Result<Measurement, CliErr
 
 /// Starts the followers, then the leader. Returns their processes, the leader's first.
 fn start_nodes(args: &RunArgs, dir: &Path, addresses: &[SocketAddr]) -> Result<Vec<ChildProcess>, CliError> {
-    let program = std::env::current_exe().map_err(cannot("find the current executable"))?;
+    let program = std::env::current_exe().map_err(cannot_error("find the current executable"))?;
     let followers: Vec<_> = addresses[1..].iter().map(ToString::to_string).collect();
     let mut nodes = Vec::new();
     for at in (0..NODES).rev() {
         let data = dir.join(format!("node-{at}"));
-        fs::create_dir(&data).map_err(cannot("create a directory for the logs"))?;
+        fs::create_dir(&data).map_err(cannot_error("create a directory for the logs"))?;
         let mut argv: Vec<OsString> =
             vec!["null-log".into(), if at == 0 { "leader" } else { "follower" }.into()];
         argv.extend(["--listen".into(), addresses[at].to_string().into()]);
@@ -163,6 +166,6 @@ fn start_nodes(args: &RunArgs, dir: &Path, addresses: &[SocketAddr]) -> Result<V
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
-fn per_record(us: u64, records: u64) -> Option<f64> {
+fn us_per_record(us: u64, records: u64) -> Option<f64> {
     (records > 0).then(|| us as f64 / records as f64)
 }

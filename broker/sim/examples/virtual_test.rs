@@ -29,13 +29,13 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 ///
 /// A report's number is its sequence number, so the producer's state on the brokers identifies the next report.
 async fn report_hourly(client: &Client) {
-    while let Err(error) = attempt(client).await {
+    while let Err(error) = try_report_hourly(client).await {
         eprintln!("the job retries after an error: {error}");
         sleep(RETRY_DELAY).await;
     }
 }
 
-async fn attempt(client: &Client) -> TestResult<()> {
+async fn try_report_hourly(client: &Client) -> TestResult<()> {
     let producer = client.producer("reports").keep_sequence().open().await?;
     for number in producer.initial_state().next.0..REPORTS {
         producer.append(Record::new(format!("report {number}"))).await?;
@@ -45,7 +45,7 @@ async fn attempt(client: &Client) -> TestResult<()> {
 }
 
 /// Runs the job for a day with faults. The job is killed at noon and restarted.
-async fn day_with_faults(cluster: SimulatedCluster) -> TestResult<()> {
+async fn run_day_with_faults(cluster: SimulatedCluster) -> TestResult<()> {
     let client = cluster.client().await?;
     let nemesis = tokio::spawn(inject_faults(cluster.clone()));
     tokio::select! {
@@ -84,7 +84,7 @@ async fn inject_faults(cluster: SimulatedCluster) {
 
 fn main() -> TestResult<()> {
     for seed in 0..10 {
-        simulate(seed, 3, day_with_faults)?;
+        simulate(seed, 3, run_day_with_faults)?;
         println!("seed {seed}: each report was written exactly once");
     }
     Ok(())
@@ -96,6 +96,6 @@ mod tests {
 
     #[test]
     fn every_report_is_written_once_despite_faults() -> TestResult<()> {
-        (0..5).try_for_each(|seed| simulate(seed, 3, day_with_faults))
+        (0..5).try_for_each(|seed| simulate(seed, 3, run_day_with_faults))
     }
 }

@@ -13,7 +13,7 @@ use sequor_state::ops::EntryEffect;
 use super::faults::FaultProfile;
 
 /// Returns the states that a thousand seeds of this profile must together reach at least once each.
-const fn expected(profile: FaultProfile) -> &'static [&'static str] {
+const fn expected_states(profile: FaultProfile) -> &'static [&'static str] {
     match profile {
         FaultProfile::Quiet => QUIET,
         FaultProfile::Swarm => SWARM,
@@ -233,15 +233,15 @@ impl StateCoverageCounters {
     }
 
     /// Adds the counts of another run.
-    pub fn add(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         for (state, count) in &other.0 {
             *self.0.entry(state).or_default() += count;
         }
     }
 
     /// Returns the states that a thousand seeds of this profile should reach, but that this run has missed.
-    pub fn missing(&self, profile: FaultProfile) -> impl Iterator<Item = &'static str> {
-        expected(profile).iter().copied().filter(|state| !self.0.contains_key(state))
+    pub fn missing_states(&self, profile: FaultProfile) -> impl Iterator<Item = &'static str> {
+        expected_states(profile).iter().copied().filter(|state| !self.0.contains_key(state))
     }
 
     /// Returns all reached states with their counts.

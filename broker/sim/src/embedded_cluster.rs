@@ -66,7 +66,7 @@ pub(crate) enum StopMode {
 /// The settings of an [`EmbeddedCluster`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EmbeddedSettings {
-    pub(crate) brokers: u64,
+    pub(crate) broker_count: u64,
     pub(crate) retention: RetentionPolicy,
     /// The initial conditions of the network.
     pub(crate) network: NetworkConditions,
@@ -79,11 +79,11 @@ pub(crate) struct EmbeddedSettings {
 pub(crate) struct EmbeddedCluster {
     world: SimWorld,
     /// The latest time at which the current fast-forward ends, or `None` if no idle period is being skipped.
-    skip_until: Option<MonotonicTime>,
+    fast_forward_until: Option<MonotonicTime>,
     /// The cooldown after the last fast-forward.
-    cooldown: Range<MonotonicTime>,
+    fast_forward_cooldown: Range<MonotonicTime>,
     /// Maximum idle time that is skipped at once, in microseconds.
-    skip_us_max: u64,
+    fast_forward_us_max: u64,
     /// The highest log start offset of any broker so far. An increase shows that a broker has trimmed.
     log_start_offset: Offset,
 }
@@ -91,24 +91,24 @@ pub(crate) struct EmbeddedCluster {
 impl EmbeddedCluster {
     /// Creates a cluster whose brokers start immediately.
     pub(crate) fn new(seed: u64, settings: EmbeddedSettings) -> Self {
-        let EmbeddedSettings { brokers, retention, network, has_production_timers } = settings;
+        let EmbeddedSettings { broker_count, retention, network, has_production_timers } = settings;
         let config = if has_production_timers { MachineConfig::LARGE } else { MACHINE_CONFIG };
-        let (genesis, config) = (initial_config(brokers), MachineConfig { retention, ..config });
+        let (genesis, config) = (initial_config(broker_count), MachineConfig { retention, ..config });
         let machines =
-            (1..=brokers).map(|id| SimMachine::new(id, &genesis, config, SimClock::exact())).collect();
-        let mut world = SimWorld::empty(machines, ChaCha8Rng::seed_from_u64(seed));
-        world.checker.skip_archive = true;
+            (1..=broker_count).map(|id| SimMachine::new(id, &genesis, config, SimClock::exact())).collect();
+        let mut world = SimWorld::without_clients(machines, ChaCha8Rng::seed_from_u64(seed));
+        world.checker.skips_entry_payloads = true;
         world.network.conditions = network;
-        for broker in world.brokers() {
+        for broker in world.broker_ids() {
             world.schedule_at(MonotonicTime(0), SimEvent::Start { broker });
         }
         let skip_us_max =
             retention.age_ms.map_or(u64::MAX, |age_ms| age_ms.saturating_mul(1000) / WAKEUPS_PER_RETENTION);
         Self {
             world,
-            skip_until: None,
-            cooldown: MonotonicTime(0)..MonotonicTime(SKIP_COOLDOWN_US),
-            skip_us_max: skip_us_max.max(TRIM_INTERVAL_US),
+            fast_forward_until: None,
+            fast_forward_cooldown: MonotonicTime(0)..MonotonicTime(SKIP_COOLDOWN_US),
+            fast_forward_us_max: skip_us_max.max(TRIM_INTERVAL_US),
             log_start_offset: Offset(0),
         }
     }
@@ -118,10 +118,10 @@ impl EmbeddedCluster {
     /// # Errors
     /// Returns the first invariant violation.
     pub(crate) fn run_until(&mut self, now: MonotonicTime) -> Result<(), InvariantViolation> {
-        if let Some(until) = self.skip_until.take() {
-            self.world.skip_to(now.min(until));
-            let late = DELAY_SPIKE_FACTOR * self.world.network.conditions.delay_us.1;
-            self.cooldown = self.world.now..self.world.now + SKIP_COOLDOWN_US + 2 * late;
+        if let Some(until) = self.fast_forward_until.take() {
+            self.world.fast_forward_to(now.min(until));
+            let late = DELAY_SPIKE_FACTOR * self.world.network.conditions.delay_range_us.1;
+            self.fast_forward_cooldown = self.world.now..self.world.now + SKIP_COOLDOWN_US + 2 * late;
         }
         self.world.run_until(now)
     }
@@ -129,8 +129,9 @@ impl EmbeddedCluster {
     /// Returns when to call [`Self::run_until`] again, unless the program acts before then.
     pub(crate) fn next_wakeup(&mut self) -> MonotonicTime {
         let now = self.world.now;
-        if (now >= self.cooldown.end || self.world.has_exchanged_heartbeats_since(self.cooldown.start))
-            && let Some(skip_us) = self.world.idle_us()
+        if (now >= self.fast_forward_cooldown.end
+            || self.world.has_exchanged_heartbeats_since(self.fast_forward_cooldown.start))
+            && let Some(skip_us) = self.world.remaining_idle_us()
         {
             // After a trim, skip only one trim interval, because the next segment may have expired too.
             let first = self
@@ -141,26 +142,26 @@ impl EmbeddedCluster {
                 .max();
             let has_trimmed = first > Some(self.log_start_offset);
             self.log_start_offset = self.log_start_offset.max(first.unwrap_or_default());
-            let skip_us = skip_us.min(if has_trimmed { TRIM_INTERVAL_US } else { self.skip_us_max });
-            self.skip_until = Some(now + skip_us);
+            let skip_us = skip_us.min(if has_trimmed { TRIM_INTERVAL_US } else { self.fast_forward_us_max });
+            self.fast_forward_until = Some(now + skip_us);
             return now + skip_us;
         }
         self.world.events.first_key_value().map_or(MonotonicTime(u64::MAX), |((at, _), _)| *at)
     }
 
     /// Returns the number of events so far.
-    pub(crate) fn events(&self) -> u64 {
-        self.world.summary.events
+    pub(crate) fn event_count(&self) -> u64 {
+        self.world.summary.event_count
     }
 
     /// Returns a checksum of the whole run: the time of each event, the position in the random stream, and every byte
     /// between programs and brokers.
-    pub(crate) fn trace(&self) -> u32 {
-        self.world.trace.clone().finalize()
+    pub(crate) fn trace_checksum(&self) -> u32 {
+        self.world.trace_hasher.clone().finalize()
     }
 
     /// Draws a random number from the seed.
-    pub(crate) fn draw(&mut self) -> u64 {
+    pub(crate) fn random_u64(&mut self) -> u64 {
         self.world.random.next_u64()
     }
 
@@ -193,7 +194,7 @@ impl EmbeddedCluster {
 
     /// Returns whether a broker is paused.
     pub(crate) fn is_paused(&mut self, broker: u64) -> bool {
-        self.world.machine(broker).paused
+        self.world.machine(broker).is_paused
     }
 
     /// Returns whether two brokers can reach each other in both directions.
@@ -223,27 +224,27 @@ impl EmbeddedCluster {
 
     /// Starts a stopped broker.
     pub(crate) fn start(&mut self, broker: u64) -> Result<(), InvariantViolation> {
-        self.world.start(broker)
+        self.world.start_broker(broker)
     }
 
     /// Pauses a broker.
     pub(crate) fn pause(&mut self, broker: u64) {
-        self.world.machine(broker).paused = true;
+        self.world.machine(broker).is_paused = true;
     }
 
     /// Resumes a paused broker.
     pub(crate) fn resume(&mut self, broker: u64) -> Result<(), InvariantViolation> {
-        self.world.resume(broker)
+        self.world.resume_broker(broker)
     }
 
     /// Cuts the link from one broker to another. The other direction still works.
-    pub(crate) fn cut(&mut self, from: u64, to: u64) {
-        self.world.network.cut(Endpoint::Broker(from), Endpoint::Broker(to));
+    pub(crate) fn cut_link(&mut self, from: u64, to: u64) {
+        self.world.network.cut_link(Endpoint::Broker(from), Endpoint::Broker(to));
     }
 
     /// Repairs all links.
-    pub(crate) fn heal(&mut self) {
-        self.world.network.heal();
+    pub(crate) fn heal_links(&mut self) {
+        self.world.network.heal_links();
     }
 
     /// Sets the network conditions.
@@ -253,7 +254,7 @@ impl EmbeddedCluster {
 
     /// Stalls a broker's disk for this many microseconds.
     pub(crate) fn stall_disk(&mut self, broker: u64, for_us: u64) {
-        self.world.machine(broker).hangs_until = self.world.now + for_us;
+        self.world.machine(broker).disk_hangs_until = self.world.now + for_us;
     }
 
     /// Sets whether a broker's disk is full.
@@ -269,10 +270,10 @@ impl EmbeddedCluster {
     }
 
     /// Sets whether all messages from a broker to programs are held back.
-    pub(crate) fn mute(&mut self, broker: u64, is_muted: bool) {
+    pub(crate) fn set_muted(&mut self, broker: u64, is_muted: bool) {
         match is_muted {
-            true => self.world.mute(broker),
-            false => self.world.unmute(broker),
+            true => self.world.mute_broker(broker),
+            false => self.world.unmute_broker(broker),
         }
     }
 
@@ -303,6 +304,6 @@ impl EmbeddedCluster {
 
     /// Closes a connection of an external client.
     pub(crate) fn close(&mut self, connection: u64) {
-        self.world.close_external(connection);
+        self.world.close_external_connection(connection);
     }
 }

@@ -25,7 +25,7 @@
 //! exchange the same bytes as on a real network, and use the real log on an in-memory disk. The simulator does not test
 //! the I/O layer: sockets, threads and files.
 //!
-//! A failed run prints its seed. The same seed reproduces the run, event by event, which [`SimulationSummary::trace`]
+//! A failed run prints its seed. The same seed reproduces the run, event by event, which [`SimulationSummary::trace_checksum`]
 //! verifies.
 
 mod boundary_values;
@@ -52,4 +52,4 @@ pub use coverage::StateCoverageCounters;
 pub use faults::{FaultProfile, FaultSchedule};
 #[cfg(feature = "virtual")]
 pub use virtual_cluster::{NetworkProfile, SimulatedCluster, SimulatedProcess, SimulationBuilder, simulate};
-pub use world::{SimulationSummary, fault_schedule, replay, run, shrink};
+pub use world::{SimulationSummary, fault_schedule, replay, run, shrink_fault_schedule};

@@ -14,7 +14,7 @@ use sequor_state::cluster::members::ClusterMembership;
 
 use super::{
     checks::invariants::InvariantViolation,
-    random::{chance, pick, within},
+    random::{chance_per_mille, pick, random_in_range},
     world::{SimEvent, SimWorld, initial_config},
 };
 
@@ -52,7 +52,7 @@ impl SimOperator {
     ) -> Option<Request> {
         let all: Vec<_> = members.iter().collect();
         if let Some(learner) = all.iter().find(|member| member.role == MemberRole::Learner) {
-            let removes_learner = chance(random, REMOVE_LEARNER_PER_MILLE);
+            let removes_learner = chance_per_mille(random, REMOVE_LEARNER_PER_MILLE);
             let change = if removes_learner { MemberChange::Remove } else { MemberChange::Promote };
             return Some(ChangeMemberRequest { member: learner.member.id, change }.into());
         }
@@ -61,11 +61,11 @@ impl SimOperator {
         let has_next = next <= machine_count;
         let add = |replaces| {
             let new_member = initial_config(next).members().last().cloned()?;
-            let (address, certificate) = (new_member.address, new_member.certificate);
+            let (address, certificate) = (new_member.address, new_member.certificate_fingerprint);
             let change = MemberChange::Add { address, certificate, replaces };
             Some(ChangeMemberRequest { member: new_member.id, change }.into())
         };
-        match within(random, (0, 5)) {
+        match random_in_range(random, (0, 5)) {
             0 | 1 if has_next => add(Some(one)),
             2 if has_next && voters.len() < VOTERS_MAX => add(None),
             3 | 4 if voters.len() > 1 => {
@@ -78,11 +78,11 @@ impl SimOperator {
 
 impl SimWorld {
     /// Sends or retries the operator's current membership change, and schedules its next action.
-    pub(super) fn run_operator(&mut self) -> Result<(), InvariantViolation> {
-        let pause = 1000 * within(&mut self.random, ACTION_INTERVAL_MS);
+    pub(super) fn run_membership_operator(&mut self) -> Result<(), InvariantViolation> {
+        let pause = 1000 * random_in_range(&mut self.random, ACTION_INTERVAL_MS);
         self.schedule_after(pause, SimEvent::RunOperator);
         let Some(members) = self.checker.members().cloned() else { return Ok(()) };
-        if self.operator.in_flight.is_some_and(|(_, at)| self.now.since(at) < RETRY_AFTER_US) {
+        if self.operator.in_flight.is_some_and(|(_, at)| self.now.micros_since(at) < RETRY_AFTER_US) {
             return Ok(());
         }
         if self.operator.pending_change.is_none() {
@@ -91,8 +91,9 @@ impl SimWorld {
                 SimOperator::random_change(&members, machine_count, &mut self.random);
         }
         let is_leader = |broker: &u64| self.is_awake_and(*broker, BrokerCore::is_leader);
-        let awake: Vec<u64> = self.brokers().filter(|broker| self.is_awake_and(*broker, |_| true)).collect();
-        let leader = self.brokers().filter(is_leader).max_by_key(|broker| {
+        let awake: Vec<u64> =
+            self.broker_ids().filter(|broker| self.is_awake_and(*broker, |_| true)).collect();
+        let leader = self.broker_ids().filter(is_leader).max_by_key(|broker| {
             self.machines[super::brokers::cluster::machine_index(*broker)]
                 .core
                 .as_ref()
@@ -102,7 +103,7 @@ impl SimWorld {
             return Ok(());
         }
         let broker = match leader {
-            Some(leader) if !chance(&mut self.random, RANDOM_BROKER_PER_MILLE) => leader,
+            Some(leader) if !chance_per_mille(&mut self.random, RANDOM_BROKER_PER_MILLE) => leader,
             _ => *pick(&mut self.random, &awake),
         };
         let Some(request) = self.operator.pending_change.clone() else { return Ok(()) };
@@ -131,7 +132,7 @@ impl SimWorld {
         }
         self.operator.in_flight = None;
         let is_finished = match &reply.response {
-            Response::Rejected(rejection) => rejection.class() == RetryClass::Permanent,
+            Response::Rejected(rejection) => rejection.retry_class() == RetryClass::Permanent,
             _ => {
                 self.coverage.record(match &self.operator.pending_change {
                     Some(Request::ChangeMember(request)) => match &request.change {
@@ -161,11 +162,11 @@ impl SimWorld {
             let machine = self.machine(*id);
             if machine.awaits_join {
                 machine.awaits_join = false;
-                let start = 1000 * within(&mut self.random, START_DELAY_MS);
+                let start = 1000 * random_in_range(&mut self.random, START_DELAY_MS);
                 self.schedule_after(start, SimEvent::Start { broker: *id });
             }
         }
-        self.clients.iter_mut().for_each(|client| client.brokers.clone_from(&ids));
+        self.clients.iter_mut().for_each(|client| client.bootstrap_brokers.clone_from(&ids));
     }
 
     /// After the last fault, restarts the clients that know no current member. All brokers that such a client knew were

@@ -29,15 +29,16 @@ fn is_periodic(event: &SimEvent) -> bool {
 
 impl SimWorld {
     /// Returns for how many microseconds the cluster will stay idle, or `None` if it is not idle.
-    pub(super) fn idle_us(&self) -> Option<u64> {
-        if !self.network.is_healthy() || self.is_muted() || !self.is_converged() {
+    pub(super) fn remaining_idle_us(&self) -> Option<u64> {
+        if !self.network.is_healthy() || self.is_any_broker_muted() || !self.is_converged() {
             return None;
         }
         let leader =
             self.awake_machines().find(|machine| machine.core.as_ref().is_some_and(BrokerCore::is_leader))?;
-        let until_own_entry = leader.core.as_ref()?.time_to_internal_entry_us(leader.clock.read(self.now));
+        let until_own_entry =
+            leader.core.as_ref()?.time_to_internal_entry_us(leader.clock.local_time(self.now));
         let mut others = self.events.iter().filter(|(_, event)| !is_periodic(event));
-        let until_other = others.next().map(|((at, _), _)| at.since(self.now));
+        let until_other = others.next().map(|((at, _), _)| at.micros_since(self.now));
         let skip_us = [until_own_entry, until_other].into_iter().flatten().fold(SKIP_US_MAX, u64::min);
         (skip_us >= SKIP_US_MIN).then_some(skip_us)
     }
@@ -58,17 +59,18 @@ impl SimWorld {
         let running: Vec<&BrokerCore> =
             self.awake_machines().filter_map(|machine| machine.core.as_ref()).collect();
         let Some(leader) = running.iter().find(|core| core.is_leader()) else { return false };
-        let (own, last) = (leader.status(), leader.log().last());
+        let (own, last) = (leader.status(), leader.log().last_entry_id());
         let follows = |core: &&BrokerCore| {
             core.leader() == own.leader
                 && core.status().term == own.term
                 && core.status().commit == own.commit
-                && core.log().last() == last
+                && core.log().last_entry_id() == last
                 && core.is_idle()
         };
         // The readers of a stopped or paused follower wait for the leader to announce it.
-        let is_unannounced =
-            |machine: &SimMachine| !machine.is_awake() && leader.may_announce(BrokerId(machine.id));
+        let is_unannounced = |machine: &SimMachine| {
+            !machine.is_awake() && leader.may_announce_unreachable(BrokerId(machine.id))
+        };
         !self.machines.iter().any(is_unannounced)
             && running.len() * 2 > self.machines.len()
             && running.iter().all(follows)
@@ -76,8 +78,8 @@ impl SimWorld {
     }
 
     /// Fast-forwards an idle cluster to `now`.
-    pub(super) fn skip_to(&mut self, now: MonotonicTime) {
-        let by_us = now.since(self.now);
+    pub(super) fn fast_forward_to(&mut self, now: MonotonicTime) {
+        let by_us = now.micros_since(self.now);
         let later = |((at, tie), event)| match is_periodic(&event) {
             true => ((at + by_us, tie), event),
             false => ((at, tie), event),

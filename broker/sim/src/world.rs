@@ -2,7 +2,7 @@
 //!
 //! Everything that takes time in a real cluster is a simulation event: the arrival of a message, a write, a sync, a
 //! tick. The seed breaks ties between events in the same microsecond. A run therefore depends only on its seed and its
-//! fault schedule, which its [trace](SimulationSummary::trace) verifies.
+//! fault schedule, which its [trace](SimulationSummary::trace_checksum) verifies.
 
 use std::{
     collections::BTreeMap,
@@ -29,13 +29,13 @@ use super::{
     checks::{
         disk_usage,
         flow_control::FlowControlChecker,
-        invariants::{InvariantChecker, InvariantViolation, violated},
+        invariants::{InvariantChecker, InvariantViolation, violation_error},
         response_checker::ResponseChecker,
         session_expiry::SessionExpiryChecker,
     },
     client::{
         SimClient,
-        history_recorder::{HistoryRecorder, entries},
+        history_recorder::{HistoryRecorder, applied_payloads},
     },
     coverage::StateCoverageCounters,
     faults::{self, Fault, FaultProfile, FaultSchedule, file_loss::FileLossTracker},
@@ -44,7 +44,7 @@ use super::{
         NetworkConditions, SimNetwork,
         connection::{ClientEnd, Connections, MessageToBroker, MessageToClient},
     },
-    random::within,
+    random::random_in_range,
 };
 
 /// The end of the fault phase. After this time, the cluster must become quiescent.
@@ -122,34 +122,34 @@ pub(super) enum SimEvent {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SimulationSummary {
     /// Number of simulation events that were processed.
-    pub events: u64,
+    pub event_count: u64,
     /// Number of batches that were acknowledged to clients.
-    pub acknowledged: u64,
+    pub acknowledged_batches: u64,
     /// Number of records that readers received.
-    pub delivered: u64,
+    pub delivered_records: u64,
     /// Number of duplicate batches that the brokers detected. Each broker counts only since its last restart.
-    pub duplicates: u64,
+    pub duplicate_batches: u64,
     /// Number of broker crashes.
     pub crashes: u64,
     /// Virtual time until the cluster was quiescent, in microseconds.
-    pub quiescent_us: u64,
+    pub time_to_quiescence_us: u64,
     /// Checksum of everything that happened: the time of each event, the number of random draws before it,
     /// and every byte that arrived.
-    pub trace: u32,
+    pub trace_checksum: u32,
     /// Coverage counters: the states that the run has reached.
     pub coverage: StateCoverageCounters,
 }
 
 impl SimulationSummary {
     /// Adds the results of another run, except its trace.
-    pub fn add(&mut self, other: &Self) {
-        self.events += other.events;
-        self.acknowledged += other.acknowledged;
-        self.delivered += other.delivered;
-        self.duplicates += other.duplicates;
+    pub fn merge(&mut self, other: &Self) {
+        self.event_count += other.event_count;
+        self.acknowledged_batches += other.acknowledged_batches;
+        self.delivered_records += other.delivered_records;
+        self.duplicate_batches += other.duplicate_batches;
         self.crashes += other.crashes;
-        self.quiescent_us += other.quiescent_us;
-        self.coverage.add(&other.coverage);
+        self.time_to_quiescence_us += other.time_to_quiescence_us;
+        self.coverage.merge(&other.coverage);
     }
 }
 
@@ -159,7 +159,7 @@ pub(super) struct SimWorld {
     pub(super) now: MonotonicTime,
     pub(super) random: ChaCha8Rng,
     pub(super) events: BTreeMap<(MonotonicTime, u64), SimEvent>,
-    tie_breaker: u64,
+    event_sequence: u64,
     pub(super) machines: Vec<SimMachine>,
     pub(super) clients: Vec<SimClient>,
     pub(super) connections: Connections,
@@ -178,13 +178,13 @@ pub(super) struct SimWorld {
     /// Present in [`FaultProfile::Narrow`], whose links are slow but lose nothing.
     pub(super) flow_control_checker: Option<FlowControlChecker>,
     pub(super) coverage: StateCoverageCounters,
-    pub(super) losses: FileLossTracker,
+    pub(super) file_losses: FileLossTracker,
     pub(super) operator: SimOperator,
     /// Events that are queued for paused brokers, in order.
-    pub(super) deferred: BTreeMap<u64, Vec<SimEvent>>,
+    pub(super) deferred_for_brokers: BTreeMap<u64, Vec<SimEvent>>,
     /// Events that are queued for frozen clients.
     deferred_for_clients: BTreeMap<usize, Vec<SimEvent>>,
-    pub(super) trace: crc32fast::Hasher,
+    pub(super) trace_hasher: crc32fast::Hasher,
     /// Maximum number of events. A run that exceeds it is considered livelocked.
     events_max: u64,
     pub(super) summary: SimulationSummary,
@@ -224,7 +224,7 @@ pub fn replay(
 ///
 /// # Errors
 /// Returns the summary of the run if the seed does not fail.
-pub fn shrink(
+pub fn shrink_fault_schedule(
     seed: u64,
     profile: FaultProfile,
 ) -> Result<(FaultSchedule, InvariantViolation), SimulationSummary> {
@@ -237,7 +237,7 @@ pub fn shrink(
     while size > 0 {
         let (before, mut at) = (smallest.len(), 0);
         while at < smallest.len() {
-            let shorter = smallest.without(at..(at + size).min(smallest.len()));
+            let shorter = smallest.without_range(at..(at + size).min(smallest.len()));
             match replay(seed, profile, shorter.clone()) {
                 Err(error) => (smallest, violation) = (shorter, error),
                 Ok(_) => at += size,
@@ -254,7 +254,7 @@ pub fn shrink(
 impl SimWorld {
     fn new(seed: u64, profile: FaultProfile) -> (Self, FaultSchedule) {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
-        let brokers = match (profile, within(&mut random, (1, 100))) {
+        let brokers = match (profile, random_in_range(&mut random, (1, 100))) {
             (FaultProfile::Quiet | FaultProfile::Narrow, _) | (_, 31..) => 3,
             (_, 6..=30) => 5,
             (FaultProfile::Loss | FaultProfile::Congested, _) => 3,
@@ -262,7 +262,7 @@ impl SimWorld {
         };
         let settings =
             ClusterWideSettings { chain_bytes_max: CHAIN_BYTES_MAX, ..ClusterWideSettings::default() };
-        let initial = initial_config_with(brokers, settings);
+        let initial = initial_config_with_settings(brokers, settings);
         let new_brokers = if profile == FaultProfile::Members { NEW_BROKERS } else { 0 };
         let has_import = matches!(profile, FaultProfile::Narrow | FaultProfile::Congested);
         let config = if has_import || matches!(profile, FaultProfile::Busy | FaultProfile::Limits) {
@@ -270,7 +270,8 @@ impl SimWorld {
         } else {
             MachineConfig::SMALL
         };
-        let mut machine = |id| SimMachine::new(id, &initial, config, SimClock::draw(&mut random));
+        let mut machine =
+            |id| SimMachine::new(id, &initial, config, SimClock::with_random_drift(&mut random));
         let mut machines: Vec<SimMachine> = (1..=brokers + new_brokers).map(&mut machine).collect();
         machines.iter_mut().for_each(|machine| machine.awaits_join = machine.id > brokers);
         // Disable checkpoints in these runs. The expectations of `FaultProfile::Loss` assume an untrimmed log. A
@@ -279,10 +280,10 @@ impl SimWorld {
         if matches!(profile, FaultProfile::Loss | FaultProfile::Narrow)
             || profile == FaultProfile::Swarm && seed % 4 == 3
         {
-            machines.iter_mut().for_each(|machine| machine.checkpoint_interval = None);
+            machines.iter_mut().for_each(|machine| machine.checkpoint_interval_entries = None);
         }
         if profile == FaultProfile::Swarm {
-            let slow = match within(&mut random, (1, 1000)) {
+            let slow = match random_in_range(&mut random, (1, 1000)) {
                 ..=ALL_DISKS_SLOW_PER_MILLE => machines.len(),
                 draw if draw <= ALL_DISKS_SLOW_PER_MILLE + MOST_DISKS_SLOW_PER_MILLE => {
                     machines.len() / 2 + 1
@@ -299,11 +300,11 @@ impl SimWorld {
         if profile == FaultProfile::Limits {
             machines
                 .iter_mut()
-                .for_each(|machine| machine.checkpoint_interval = Some(LIMITS_CHECKPOINT_ENTRIES));
-            clients[0].probe_limits();
+                .for_each(|machine| machine.checkpoint_interval_entries = Some(LIMITS_CHECKPOINT_ENTRIES));
+            clients[0].enable_limit_probe();
         }
         if has_import {
-            clients[1].start_import();
+            clients[1].start_bulk_import();
         }
         let targets = brokers + new_brokers;
         let fault_phase_end = if has_import || profile == FaultProfile::Limits {
@@ -311,16 +312,16 @@ impl SimWorld {
         } else {
             FAULT_PHASE_END
         };
-        let schedule = faults::schedule(&mut random, profile, targets, clients.len(), fault_phase_end);
-        let losses = FileLossTracker::new(profile);
+        let schedule = faults::random_schedule(&mut random, profile, targets, clients.len(), fault_phase_end);
+        let file_losses = FileLossTracker::new(profile);
         let network = SimNetwork::new(NetworkConditions::HEALTHY, Some(PEER_QUEUE_MAX));
         let mut world = Self {
             clients,
-            losses,
+            file_losses,
             network,
             fault_phase_end,
             events_max: EVENTS_MAX,
-            ..Self::empty(machines, random)
+            ..Self::without_clients(machines, random)
         };
         if profile == FaultProfile::Members {
             world.checker.track_membership(&initial);
@@ -336,12 +337,12 @@ impl SimWorld {
     }
 
     /// Creates a world with these machines and no clients.
-    pub(super) fn empty(machines: Vec<SimMachine>, random: ChaCha8Rng) -> Self {
+    pub(super) fn without_clients(machines: Vec<SimMachine>, random: ChaCha8Rng) -> Self {
         Self {
             now: MonotonicTime(0),
             random,
             events: BTreeMap::new(),
-            tie_breaker: 0,
+            event_sequence: 0,
             machines,
             clients: Vec::new(),
             connections: Connections::default(),
@@ -356,11 +357,11 @@ impl SimWorld {
             last_heartbeat_at: MonotonicTime(0),
             flow_control_checker: None,
             coverage: StateCoverageCounters::default(),
-            losses: FileLossTracker::default(),
+            file_losses: FileLossTracker::default(),
             operator: SimOperator::default(),
-            deferred: BTreeMap::new(),
+            deferred_for_brokers: BTreeMap::new(),
             deferred_for_clients: BTreeMap::new(),
-            trace: crc32fast::Hasher::new(),
+            trace_hasher: crc32fast::Hasher::new(),
             events_max: u64::MAX,
             summary: SimulationSummary::default(),
             meter: CostMeter::start(),
@@ -379,7 +380,7 @@ impl SimWorld {
     }
 
     fn run(mut self, schedule: FaultSchedule) -> Result<SimulationSummary, InvariantViolation> {
-        match self.brokers().end() {
+        match self.broker_ids().end() {
             1 => self.coverage.record("one broker"),
             5 => self.coverage.record("five brokers"),
             _ => {}
@@ -393,7 +394,7 @@ impl SimWorld {
                 "most disks slow"
             });
         }
-        for broker in self.brokers() {
+        for broker in self.broker_ids() {
             self.schedule_at(MonotonicTime(0), SimEvent::Start { broker });
         }
         for client in 0..self.clients.len() {
@@ -418,11 +419,12 @@ impl SimWorld {
         while self.now < self.fault_phase_end + healthy_within_us {
             self.run_recovery_slice()?;
         }
-        let is_settled = |id| self.losses.is_stable_since(id, self.fault_phase_end) && self.is_member(id);
+        let is_settled =
+            |id| self.file_losses.is_stable_since(id, self.fault_phase_end) && self.is_member(id);
         let settled = self.machines.iter().filter(|machine| is_settled(machine.id));
         let cores: Vec<_> = settled.filter_map(|machine| machine.core.as_ref()).collect();
-        self.checker.check_healthy(&cores, committed)?;
-        if !self.clients.iter().any(SimClient::has_written) {
+        self.checker.check_cluster_recovered(&cores, committed)?;
+        if !self.clients.iter().any(SimClient::has_written_after_faults) {
             let clients: Vec<_> = self.clients.iter().map(SimClient::describe_state).collect();
             return Err(InvariantViolation(format!(
                 "nothing was written in the ten election timeouts after the last fault: {clients:?}, members {:?}",
@@ -434,7 +436,7 @@ impl SimWorld {
     }
 
     /// Returns the IDs of all brokers.
-    pub(super) fn brokers(&self) -> std::ops::RangeInclusive<u64> {
+    pub(super) fn broker_ids(&self) -> std::ops::RangeInclusive<u64> {
         1..=self.machines.len() as u64
     }
 
@@ -442,8 +444,8 @@ impl SimWorld {
     pub(super) fn schedule_at(&mut self, at: MonotonicTime, event: SimEvent) {
         // The tie-breaker for simultaneous events is random but unique: the upper half is random, the lower half is a
         // counter.
-        self.tie_breaker += 1;
-        let tie = (self.random.next_u64() << 32) | self.tie_breaker;
+        self.event_sequence += 1;
+        let tie = (self.random.next_u64() << 32) | self.event_sequence;
         self.events.insert((at.max(self.now), tie), event);
     }
 
@@ -460,8 +462,8 @@ impl SimWorld {
     /// Runs all events that are due up to `until`.
     pub(super) fn run_until(&mut self, until: MonotonicTime) -> Result<(), InvariantViolation> {
         while let Some((&(at, _), _)) = self.events.first_key_value().filter(|((at, _), _)| *at <= until) {
-            if self.summary.events == self.events_max {
-                return violated(format!(
+            if self.summary.event_count == self.events_max {
+                return violation_error(format!(
                     "the event limit was reached after {} s of virtual time: the run is livelocked",
                     at.0 / 1_000_000
                 ));
@@ -476,7 +478,7 @@ impl SimWorld {
 
     /// Ends all faults: every link works, every disk works and has free space, and no broker or client is paused.
     fn clear_faults(&mut self) -> Result<(), InvariantViolation> {
-        self.network.heal();
+        self.network.heal_links();
         self.network.conditions = NetworkConditions::HEALTHY;
         for machine in &mut self.machines {
             machine.clear_faults();
@@ -491,9 +493,9 @@ impl SimWorld {
                     | SimEvent::WaitForCpu { .. }
             )
         });
-        for broker in self.brokers() {
-            self.start(broker)?;
-            self.resume(broker)?;
+        for broker in self.broker_ids() {
+            self.start_broker(broker)?;
+            self.resume_broker(broker)?;
         }
         for client in 0..self.clients.len() {
             self.clients[client].end_faults(self.now);
@@ -542,9 +544,9 @@ impl SimWorld {
         let end = self.statuses().map(|status| status.end).max().unwrap_or_default();
         let newest = self.cores().map(|core| core.state().kv().revision()).max().unwrap_or_default();
         let members = self.machines.iter().filter(|machine| self.is_member(machine.id));
-        let all_running = members.into_iter().all(|machine| machine.core.is_some() || machine.halted);
+        let all_running = members.into_iter().all(|machine| machine.core.is_some() || machine.is_halted);
         all_running
-            && self.losses.all_detected()
+            && self.file_losses.all_losses_detected()
             && !self.is_leader_reclaiming()
             && self.statuses().all(|status| status.applied == commit)
             && self.clients.iter().all(|client| client.is_done(end, newest, &self.recorder.topics))
@@ -552,8 +554,10 @@ impl SimWorld {
 
     /// Returns the running members that write checkpoints. The others never free space.
     fn checkpointing_members(&self) -> impl Iterator<Item = (&SimMachine, &BrokerCore)> {
-        let machines =
-            self.machines.iter().filter(|it| self.is_member(it.id) && it.checkpoint_interval.is_some());
+        let machines = self
+            .machines
+            .iter()
+            .filter(|it| self.is_member(it.id) && it.checkpoint_interval_entries.is_some());
         machines.filter_map(|machine| Some((machine, machine.core.as_ref()?)))
     }
 
@@ -567,8 +571,11 @@ impl SimWorld {
     fn check_disks(&mut self) -> Result<(), InvariantViolation> {
         let mut quiet = Vec::new();
         for (machine, core) in self.checkpointing_members() {
-            if machine.corruption().is_empty() && !machine.disk().is_down() && self.losses.all_detected() {
-                disk_usage::check_transfer_source(core, machine.disk())?;
+            if machine.corruption().is_empty()
+                && !machine.disk().has_fault_fired()
+                && self.file_losses.all_losses_detected()
+            {
+                disk_usage::check_snapshot_and_backup_available(core, machine.disk())?;
             }
             if disk_usage::has_finished_reclaiming(core) {
                 quiet.push(core);
@@ -576,7 +583,7 @@ impl SimWorld {
         }
         let Some(leader) = quiet.iter().find(|core| core.is_leader()) else { return Ok(()) };
         for core in quiet.iter().filter(|core| core.applied_index() == leader.applied_index()) {
-            disk_usage::check_disk_bound(core, self.checker.archive())?;
+            disk_usage::check_disk_bound(core, self.checker.entry_payloads())?;
         }
         if self.now < self.fault_phase_end {
             self.coverage.record("disk bound checked between faults");
@@ -586,64 +593,66 @@ impl SimWorld {
 
     fn run_final_checks(mut self) -> Result<SimulationSummary, InvariantViolation> {
         self.check_disks()?;
-        self.check_removed()?;
+        self.check_removed_brokers_stopped()?;
         self.response_checker.check_responded(|stream| self.connections.broker_of(stream.0).is_some())?;
         let members = self.machines.iter().filter(|machine| {
             self.checker.members().is_none_or(|members| members.get(BrokerId(machine.id)).is_some())
         });
         let cores: Vec<&BrokerCore> = members.filter_map(|machine| machine.core.as_ref()).collect();
-        self.checker.check_states(&cores)?;
-        let archive = self.checker.archive();
+        self.checker.check_states_equal(&cores)?;
+        let archive = self.checker.entry_payloads();
         if let Some(core) = cores.first() {
             let initial = sequor_state::state_machine::StateMachine::new(core.state().initial_config());
-            self.session_expiry.check(entries(core, archive), self.now)?;
-            let replayed = self.response_checker.check(initial, TIMELINE, entries(core, archive))?;
+            self.session_expiry.check(applied_payloads(core, archive), self.now)?;
+            let replayed = self.response_checker.check(initial, TIMELINE, applied_payloads(core, archive))?;
             if replayed.hash() != core.state().hash() {
-                return violated(
+                return violation_error(
                     "the broker's state differs from a replay of the log: restoring a checkpoint changed it"
                         .into(),
                 );
             }
         }
         let stats = self.recorder.finish(&cores, archive, &mut self.coverage)?;
-        self.summary.duplicates = cores.iter().map(|core| core.status().counters.duplicates).sum();
-        self.summary.acknowledged = stats.written;
-        self.summary.delivered = stats.read;
-        self.summary.quiescent_us = self.now.0;
-        self.summary.trace = self.trace.finalize();
+        self.summary.duplicate_batches = cores.iter().map(|core| core.status().counters.duplicates).sum();
+        self.summary.acknowledged_batches = stats.written;
+        self.summary.delivered_records = stats.read;
+        self.summary.time_to_quiescence_us = self.now.0;
+        self.summary.trace_checksum = self.trace_hasher.finalize();
         self.summary.coverage = self.coverage;
         Ok(self.summary)
     }
 
     /// Checks that every removed broker that knows a current member has stopped.
-    fn check_removed(&self) -> Result<(), InvariantViolation> {
+    fn check_removed_brokers_stopped(&self) -> Result<(), InvariantViolation> {
         let removed = self.machines.iter().filter(|machine| !self.is_member(machine.id));
         for machine in removed {
             let Some(core) = &machine.core else { continue };
             let mut known = core.state().members().iter().map(|member| member.member.id.0);
             if known.any(|id| id != machine.id && self.is_member(id)) {
-                return violated(format!("broker {} was removed, but is still running", machine.id));
+                return violation_error(format!("broker {} was removed, but is still running", machine.id));
             }
         }
         Ok(())
     }
 
     fn handle_event(&mut self, event: SimEvent) -> Result<(), InvariantViolation> {
-        self.summary.events += 1;
-        self.trace.update(&self.now.0.to_le_bytes());
-        self.trace.update(&self.random.get_word_pos().to_le_bytes());
+        self.summary.event_count += 1;
+        self.trace_hasher.update(&self.now.0.to_le_bytes());
+        self.trace_hasher.update(&self.random.get_word_pos().to_le_bytes());
         match &event {
             SimEvent::Datagram { bytes, .. }
             | SimEvent::ToBroker {
                 message: MessageToBroker::Frame(bytes) | MessageToBroker::Garbage(bytes),
                 ..
             }
-            | SimEvent::ToClient { message: MessageToClient::Frame(bytes), .. } => self.trace.update(bytes),
+            | SimEvent::ToClient { message: MessageToClient::Frame(bytes), .. } => {
+                self.trace_hasher.update(bytes);
+            }
             _ => {}
         }
         if let SimEvent::ToClient { connection, .. } = event {
-            match self.end_of(connection) {
-                Some(&ClientEnd::Client { number, .. }) => self.thaw(number)?,
+            match self.client_end_of(connection) {
+                Some(&ClientEnd::Client { number, .. }) => self.thaw_client(number)?,
                 #[cfg(feature = "virtual")]
                 Some(ClientEnd::Program(_)) => {}
                 None => return Ok(()),
@@ -657,10 +666,10 @@ impl SimWorld {
 
     pub(super) fn dispatch(&mut self, event: SimEvent) -> Result<(), InvariantViolation> {
         match event {
-            SimEvent::Tick { broker, boot } => self.tick(broker, boot),
+            SimEvent::Tick { broker, boot } => self.tick_broker(broker, boot),
             SimEvent::LoopIteration { broker, boot } => self.run_iteration(broker, boot),
-            SimEvent::Written { broker, boot } => self.handle_written(broker, boot),
-            SimEvent::Synced { broker, boot } => self.handle_synced(broker, boot),
+            SimEvent::Written { broker, boot } => self.handle_disk_written(broker, boot),
+            SimEvent::Synced { broker, boot } => self.handle_disk_synced(broker, boot),
             SimEvent::BackgroundTasks { broker, boot } => self.handle_background_tasks(broker, boot),
             SimEvent::Datagram { from, to, bytes } => self.handle_datagram(from, to, bytes),
             SimEvent::Transmit { broker } => {
@@ -668,34 +677,36 @@ impl SimWorld {
                 Ok(())
             }
             SimEvent::Burst { from, to } => {
-                self.handle_burst(from, to);
+                self.handle_burst_arrival(from, to);
                 Ok(())
             }
-            SimEvent::PeerLost { broker, peer } => self.peer_lost(broker, peer),
+            SimEvent::PeerLost { broker, peer } => self.notify_peer_lost(broker, peer),
             SimEvent::ToBroker { connection, message } => self.arrive_at_broker(connection, message),
             SimEvent::ToClient { connection, message } => self.arrive_at_client(connection, message),
             SimEvent::Wake { client } => {
-                self.thaw(client)?;
-                self.wake(client)
+                self.thaw_client(client)?;
+                self.wake_client(client)
             }
-            SimEvent::Fault(fault) => self.inject(fault),
-            SimEvent::RunOperator => self.run_operator(),
+            SimEvent::Fault(fault) => self.inject_fault(fault),
+            SimEvent::RunOperator => self.run_membership_operator(),
             SimEvent::Removed { broker, boot } => self.handle_removal_notice(broker, boot),
-            SimEvent::Start { broker } => self.start(broker),
+            SimEvent::Start { broker } => self.start_broker(broker),
             SimEvent::SnapshotChunk { broker, source, boot } => {
                 self.receive_snapshot_chunk(broker, source, boot)
             }
-            SimEvent::Resume { broker, boot } if self.machine(broker).boot == boot => self.resume(broker),
+            SimEvent::Resume { broker, boot } if self.machine(broker).boot_count == boot => {
+                self.resume_broker(broker)
+            }
             SimEvent::Resume { .. } => Ok(()),
             SimEvent::WaitForCpu { broker, wait_us, until } => {
                 self.starve_cpu(broker, wait_us, until);
                 Ok(())
             }
-            SimEvent::Drain { broker, boot, down_us } => self.drain(broker, boot, down_us),
-            SimEvent::Stop { broker, boot, down_us } => self.stop(broker, boot, down_us),
+            SimEvent::Drain { broker, boot, down_us } => self.drain_broker(broker, boot, down_us),
+            SimEvent::Stop { broker, boot, down_us } => self.stop_broker(broker, boot, down_us),
             SimEvent::Rejoin { broker } => self.try_rejoin(broker),
             SimEvent::RecoverVote { broker } => self.recover_vote(broker),
-            SimEvent::RecoverLogTail { broker } if self.machine(broker).halted => {
+            SimEvent::RecoverLogTail { broker } if self.machine(broker).is_halted => {
                 self.recover_log_tail(broker)
             }
             SimEvent::RecoverLogTail { .. } => Ok(()),
@@ -704,8 +715,8 @@ impl SimWorld {
     }
 
     /// If a client is no longer frozen, delivers the events that were queued for it.
-    fn thaw(&mut self, client: usize) -> Result<(), InvariantViolation> {
-        if self.frozen_until(client).is_some() {
+    fn thaw_client(&mut self, client: usize) -> Result<(), InvariantViolation> {
+        if self.client_frozen_until(client).is_some() {
             return Ok(());
         }
         for event in self.deferred_for_clients.remove(&client).unwrap_or_default() {
@@ -731,20 +742,20 @@ impl SimWorld {
                 None => return Some(event),
             },
             SimEvent::ToClient { connection, .. } => {
-                let number = match self.end_of(*connection)? {
+                let number = match self.client_end_of(*connection)? {
                     ClientEnd::Client { number, .. } => *number,
                     #[cfg(feature = "virtual")]
                     ClientEnd::Program(_) => return Some(event),
                 };
-                let Some(until) = self.frozen_until(number) else { return Some(event) };
+                let Some(until) = self.client_frozen_until(number) else { return Some(event) };
                 self.deferred_for_clients.entry(number).or_default().push(event);
                 self.schedule_at(until, SimEvent::Wake { client: number });
                 return None;
             }
             _ => return Some(event),
         };
-        if self.machine(broker).paused {
-            self.deferred.entry(broker).or_default().push(event);
+        if self.machine(broker).is_paused {
+            self.deferred_for_brokers.entry(broker).or_default().push(event);
             return None;
         }
         Some(event)
@@ -753,14 +764,14 @@ impl SimWorld {
 
 /// Returns the initial members and the default settings of a cluster with this number of brokers.
 pub(super) fn initial_config(brokers: u64) -> InitialClusterConfig {
-    initial_config_with(brokers, ClusterWideSettings::default())
+    initial_config_with_settings(brokers, ClusterWideSettings::default())
 }
 
-fn initial_config_with(brokers: u64, settings: ClusterWideSettings) -> InitialClusterConfig {
+fn initial_config_with_settings(brokers: u64, settings: ClusterWideSettings) -> InitialClusterConfig {
     let members = (1..=brokers).map(|id| Member {
         id: BrokerId(id),
         address: format!("broker-{id}:7400"),
-        certificate: [u8::try_from(id).expect("there are few brokers"); 32],
+        certificate_fingerprint: [u8::try_from(id).expect("there are few brokers"); 32],
     });
     InitialClusterConfig::new(members.collect(), settings).expect("the genesis is valid")
 }

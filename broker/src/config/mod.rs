@@ -99,7 +99,7 @@ pub(crate) fn default_segment_bytes(keep_bytes: Option<u64>) -> u64 {
 
 /// The complete, validated configuration of one broker.
 ///
-/// Invariants, checked by [`Config::resolve`]:
+/// Invariants, checked by [`Config::from_partial`]:
 /// - `heartbeat_ms` and `election_ms` are multiples of `tick_ms`, and none of them is zero;
 /// - an election starts only after at least three missed heartbeats;
 /// - `segment_bytes` is a multiple of 4096 between 8 MiB and 1 GiB;
@@ -274,7 +274,7 @@ pub enum ConfigError {
         reason: String,
     },
     /// A key without a default is not set anywhere.
-    #[error("`{key}` is not set: give it in the configuration file, or as {}", variable(.key))]
+    #[error("`{key}` is not set: give it in the configuration file, or as {}", env_var_name(.key))]
     Missing {
         /// The missing configuration key.
         key: &'static str,
@@ -298,7 +298,7 @@ impl Config {
         environment: impl IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
         flags: PartialConfig,
     ) -> Result<Self, ConfigError> {
-        Self::resolve(
+        Self::from_partial(
             flags
                 .with_fallback(PartialConfig::from_environment(environment)?)
                 .with_fallback(PartialConfig::from_file(path)?),
@@ -311,7 +311,7 @@ impl Config {
     ///
     /// Returns [`ConfigError::Missing`] if a required key is not set, and [`ConfigError::Invalid`] if a value is out of
     /// range or inconsistent with another.
-    pub fn resolve(layer: PartialConfig) -> Result<Self, ConfigError> {
+    pub fn from_partial(layer: PartialConfig) -> Result<Self, ConfigError> {
         let missing = |key| ConfigError::Missing { key };
         let config = Self {
             data: layer.data.ok_or(missing("data"))?,
@@ -337,19 +337,19 @@ impl Config {
             http: layer.http,
             scrub_minutes: layer.scrub_minutes.unwrap_or(1440),
         };
-        config.check()?;
+        config.validate()?;
         Ok(config)
     }
 
     /// Returns [`Config::tick_ms`] as a duration.
     #[must_use]
-    pub fn tick(&self) -> Duration {
+    pub fn tick_interval(&self) -> Duration {
         Duration::from_millis(self.tick_ms)
     }
 
     /// Returns [`Config::election_ms`] as a duration.
     #[must_use]
-    pub fn election(&self) -> Duration {
+    pub fn election_timeout(&self) -> Duration {
         Duration::from_millis(self.election_ms)
     }
 
@@ -365,7 +365,7 @@ impl Config {
         Duration::from_secs(self.scrub_minutes * 60)
     }
 
-    fn check(&self) -> Result<(), ConfigError> {
+    fn validate(&self) -> Result<(), ConfigError> {
         check_range("tick_ms", self.tick_ms, 1, TICK_MS_MAX)?;
         check_range("election_ms", self.election_ms, 1, ELECTION_MS_MAX)?;
         check_range("heartbeat_ms", self.heartbeat_ms, self.tick_ms, ELECTION_MS_MAX)?;
@@ -420,7 +420,7 @@ impl PartialConfig {
     pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
         let mut layer: Self = toml::from_str(text)
             .map_err(|error| ConfigError::File { path: path.to_path_buf(), source: Box::new(error) })?;
-        layer.rebase(path.parent().unwrap_or(Path::new("")));
+        layer.resolve_relative_paths(path.parent().unwrap_or(Path::new("")));
         Ok(layer)
     }
 
@@ -434,12 +434,13 @@ impl PartialConfig {
     ) -> Result<Self, ConfigError> {
         let mut layer = Self::default();
         for (name, value) in environment {
-            let Some(key) = name.to_str().and_then(|name| KEYS.into_iter().find(|key| variable(key) == name))
+            let Some(key) =
+                name.to_str().and_then(|name| KEYS.into_iter().find(|key| env_var_name(key) == name))
             else {
                 continue;
             };
             let invalid = |reason: &str| ConfigError::Environment {
-                variable: variable(key),
+                variable: env_var_name(key),
                 value: value.to_string_lossy().into_owned(),
                 reason: reason.to_owned(),
             };
@@ -491,31 +492,33 @@ impl PartialConfig {
     pub fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
         match key {
             "data" => self.data = Some(value.into()),
-            "listen" => self.listen = Some(parse(value, "an address such as 127.0.0.1:7400")?),
+            "listen" => self.listen = Some(parse_value(value, "an address such as 127.0.0.1:7400")?),
             "tls.ca_peers" => self.tls.ca_peers = Some(value.into()),
             "tls.ca_clients" => self.tls.ca_clients = Some(value.into()),
             "tls.cert" => self.tls.cert = Some(value.into()),
             "tls.key" => self.tls.key = Some(value.into()),
-            "tick_ms" => self.tick_ms = Some(parse(value, "a number of milliseconds")?),
-            "heartbeat_ms" => self.heartbeat_ms = Some(parse(value, "a number of milliseconds")?),
-            "election_ms" => self.election_ms = Some(parse(value, "a number of milliseconds")?),
-            "commit_delay_ms" => self.commit_delay_ms = Some(parse(value, "a number of milliseconds")?),
-            "segment_bytes" => self.segment_bytes = Some(parse(value, "a number of bytes")?),
-            "mtu" => self.mtu = Some(parse(value, "a number of bytes below 65536")?),
-            "congestion_control" => self.congestion_control = Some(parse(value, "`cubic` or `bbr`")?),
-            "connections_max" => self.connections_max = Some(parse(value, "a count")?),
-            "checkpoint_entries" => self.checkpoint_entries = Some(parse(value, "a count")?),
-            "checkpoint_bytes_max" => self.checkpoint_bytes_max = Some(parse(value, "a number of bytes")?),
-            "keep_bytes" => self.keep_bytes = Some(parse(value, "a number of bytes")?),
-            "keep_hours" => self.keep_hours = Some(parse(value, "a number of hours")?),
-            "http" => self.http = Some(parse(value, "an address such as 127.0.0.1:7480")?),
-            "scrub_minutes" => self.scrub_minutes = Some(parse(value, "a number of minutes")?),
+            "tick_ms" => self.tick_ms = Some(parse_value(value, "a number of milliseconds")?),
+            "heartbeat_ms" => self.heartbeat_ms = Some(parse_value(value, "a number of milliseconds")?),
+            "election_ms" => self.election_ms = Some(parse_value(value, "a number of milliseconds")?),
+            "commit_delay_ms" => self.commit_delay_ms = Some(parse_value(value, "a number of milliseconds")?),
+            "segment_bytes" => self.segment_bytes = Some(parse_value(value, "a number of bytes")?),
+            "mtu" => self.mtu = Some(parse_value(value, "a number of bytes below 65536")?),
+            "congestion_control" => self.congestion_control = Some(parse_value(value, "`cubic` or `bbr`")?),
+            "connections_max" => self.connections_max = Some(parse_value(value, "a count")?),
+            "checkpoint_entries" => self.checkpoint_entries = Some(parse_value(value, "a count")?),
+            "checkpoint_bytes_max" => {
+                self.checkpoint_bytes_max = Some(parse_value(value, "a number of bytes")?);
+            }
+            "keep_bytes" => self.keep_bytes = Some(parse_value(value, "a number of bytes")?),
+            "keep_hours" => self.keep_hours = Some(parse_value(value, "a number of hours")?),
+            "http" => self.http = Some(parse_value(value, "an address such as 127.0.0.1:7480")?),
+            "scrub_minutes" => self.scrub_minutes = Some(parse_value(value, "a number of minutes")?),
             _ => return Err(format!("there is no key `{key}`; the keys are {}", KEYS.join(", "))),
         }
         Ok(())
     }
 
-    fn rebase(&mut self, directory: &Path) {
+    fn resolve_relative_paths(&mut self, directory: &Path) {
         let tls = &mut self.tls;
         let paths = [&mut self.data, &mut tls.ca_peers, &mut tls.ca_clients, &mut tls.cert, &mut tls.key];
         for path in paths.into_iter().flatten() {
@@ -527,11 +530,11 @@ impl PartialConfig {
 
 /// Returns the name of the environment variable for a key.
 #[must_use]
-pub fn variable(key: &str) -> String {
+pub fn env_var_name(key: &str) -> String {
     format!("{ENV_PREFIX}{}", key.replace('.', "_").to_ascii_uppercase())
 }
 
-fn parse<T: FromStr>(value: &str, wanted: &str) -> Result<T, String> {
+fn parse_value<T: FromStr>(value: &str, wanted: &str) -> Result<T, String> {
     value.parse().map_err(|_| format!("is not {wanted}"))
 }
 

@@ -93,7 +93,7 @@ fn every_key_has_a_variable_and_can_be_set() {
         layer.set(key, value).unwrap();
     }
     assert_eq!(layer.tls.ca_peers.as_deref(), Some(Path::new("1200")));
-    assert_eq!(variable("tls.ca_peers"), "SEQUOR_TLS_CA_PEERS");
+    assert_eq!(env_var_name("tls.ca_peers"), "SEQUOR_TLS_CA_PEERS");
 }
 
 #[test]

@@ -35,13 +35,13 @@ pub(super) struct ClientRegistry {
     principals: BTreeMap<ClientId, Principal>,
     last_id: u64,
     /// The principal used for clients that have disconnected. It has no ACL, so all their requests are rejected.
-    anonymous: Principal,
+    disconnected_principal: Principal,
 }
 
 impl Default for ClientRegistry {
     fn default() -> Self {
         let askers = [(ClientId::ADMINISTRATOR, Principal::administrator())].into();
-        Self { principals: askers, last_id: 0, anonymous: Principal::default() }
+        Self { principals: askers, last_id: 0, disconnected_principal: Principal::default() }
     }
 }
 
@@ -64,13 +64,13 @@ impl ClientRegistry {
     }
 
     /// Returns the principals of all connected clients, and the administrator.
-    pub(super) fn all(&self) -> impl Iterator<Item = &Principal> {
+    pub(super) fn all_principals(&self) -> impl Iterator<Item = &Principal> {
         self.principals.values()
     }
 
     /// Returns a client's principal.
     pub(super) fn principal(&self, client: ClientId) -> &Principal {
-        self.principals.get(&client).unwrap_or(&self.anonymous)
+        self.principals.get(&client).unwrap_or(&self.disconnected_principal)
     }
 
     /// Returns a client's principal if ACLs apply to it, or `None` for the administrator.

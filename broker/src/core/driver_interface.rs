@@ -42,13 +42,16 @@ impl BrokerCore {
     }
 
     /// Returns the next response to a client.
-    pub fn poll_reply(&mut self) -> Option<OutgoingResponse> {
-        self.poll_reply_with(|_| true)
+    pub fn poll_response(&mut self) -> Option<OutgoingResponse> {
+        self.poll_response_with_capacity(|_| true)
     }
 
     /// Returns the next response to a client. Serves reads only on streams for which `has_capacity` reports capacity,
     /// and only within the CPU budget of the event-loop iteration.
-    pub fn poll_reply_with(&mut self, has_capacity: impl Fn(StreamId) -> bool) -> Option<OutgoingResponse> {
+    pub fn poll_response_with_capacity(
+        &mut self,
+        has_capacity: impl Fn(StreamId) -> bool,
+    ) -> Option<OutgoingResponse> {
         while self.responses.is_empty() && self.halt.is_none() && !self.budget.is_exhausted() {
             let read = self.reads.next_request(&has_capacity)?;
             self.report_operation_start(read.1.name());
@@ -75,7 +78,7 @@ impl BrokerCore {
             self.reads.serve((now, self.replica.log_time_ms(now)), applied, read)
         });
         self.budget.charge_measured(measurement);
-        let internal = |panic| Ok(Some(Response::Rejected(self.panics.fail_request(name, panic))));
+        let internal = |panic| Ok(Some(Response::Rejected(self.panics.record_request_panic(name, panic))));
         match result.unwrap_or_else(internal) {
             Ok(Some(mut response)) => {
                 if let Response::ListTopics(page) = &mut response
@@ -125,7 +128,7 @@ impl BrokerCore {
     /// rejection that ends it. The driver calls [`BrokerCore::handle_delivery_consumed`] once the reader has consumed
     /// it.
     pub fn poll_delivery(&mut self, bytes_max: usize) -> Option<OutgoingResponse> {
-        if let Some(caller) = self.reads.evict_one() {
+        if let Some(caller) = self.reads.evict_next_reader() {
             let rejection = Rejection::NotLeader { leader: self.leader() };
             return Some(OutgoingResponse { caller, response: Response::Rejected(rejection) });
         }
@@ -148,7 +151,7 @@ impl BrokerCore {
     /// - [`Rejection::NotLeader`] if this broker is not the leader.
     /// - [`Rejection::OffsetOutOfRange`] if the next record was trimmed.
     /// - [`Rejection::LogUnreadable`] if the log cannot be read. The core has then halted.
-    pub fn deliver(
+    pub fn read_subscription(
         &mut self,
         subscription: &mut Subscription,
         bytes_max: usize,
@@ -163,7 +166,7 @@ impl BrokerCore {
             Ok(_) => Ok(None),
             Err(halt) => {
                 self.halt(halt);
-                Err(Rejection::LogUnreadable { at: subscription.next() })
+                Err(Rejection::LogUnreadable { at: subscription.next_offset() })
             }
         }
     }
@@ -195,13 +198,13 @@ impl BrokerCore {
     }
 
     /// Handles the completion of a write task.
-    pub fn handle_synced(&mut self, now: MonotonicTime, done: WriteCompletion) {
-        self.replica.handle_synced(now, done);
+    pub fn handle_write_completion(&mut self, now: MonotonicTime, done: WriteCompletion) {
+        self.replica.handle_write_completion(now, done);
     }
 
     /// Returns the next task that preallocates a segment. If the disk was full, the core retries about once a second.
-    pub fn poll_preallocate(&mut self, now: MonotonicTime) -> Option<PreallocateTask> {
-        if self.halt.is_some() { None } else { self.replica.poll_preallocate(now) }
+    pub fn poll_preallocate_task(&mut self, now: MonotonicTime) -> Option<PreallocateTask> {
+        if self.halt.is_some() { None } else { self.replica.poll_preallocate_task(now) }
     }
 
     /// Handles the result of preallocating a segment.
@@ -225,9 +228,9 @@ impl BrokerCore {
     /// Handles a completed disk read, and resumes the operations that waited for it.
     pub fn handle_disk_read(&mut self, read: &DiskReadCompletion) {
         match self.reads.handle_disk_read(read) {
-            Some(DiskReadWaiter::Producer(producer)) => self.queue.resume(producer),
-            Some(DiskReadWaiter::Entries(wanted)) => self.replica.handle_fetched(wanted),
-            Some(DiskReadWaiter::TopicTrim) => self.topic_trimmer.resume(),
+            Some(DiskReadWaiter::Producer(producer)) => self.queue.resume_producer(producer),
+            Some(DiskReadWaiter::Entries(wanted)) => self.replica.handle_fetched_entries(wanted),
+            Some(DiskReadWaiter::TopicTrim) => self.topic_trimmer.resume_after_disk_read(),
             Some(DiskReadWaiter::Relocation) => self.retention.resume_relocation(),
             _ => {}
         }
@@ -263,8 +266,8 @@ impl BrokerCore {
 
     /// Returns whether the current fsync has taken so long that a leader stops accepting writes.
     #[must_use]
-    pub fn is_stalled(&self) -> bool {
-        self.replica.is_stalled()
+    pub fn is_disk_stalled(&self) -> bool {
+        self.replica.is_disk_stalled()
     }
 
     /// Returns the resource whose exhaustion prevents the log from allocating another segment, if any.
@@ -290,7 +293,7 @@ impl BrokerCore {
 /// Inputs and outputs for communication with the other brokers.
 impl BrokerCore {
     /// Handles a message from the authenticated peer `from`.
-    pub fn handle_peer(&mut self, now: MonotonicTime, from: BrokerId, message: PeerMessage) {
+    pub fn handle_peer_message(&mut self, now: MonotonicTime, from: BrokerId, message: PeerMessage) {
         // Process the ticks that elapsed before the message arrived, and only then the message.
         self.handle_tick(now);
         // Ignore removed brokers. One that does not know of its removal could otherwise request and win votes.
@@ -322,7 +325,7 @@ impl BrokerCore {
     /// Reports that a peer's transport has made progress after `since`: it has delivered data to a follower, or has
     /// acknowledged data of a leader. That postpones an election while the peer's messages wait for a retransmission.
     pub fn handle_peer_activity(&mut self, now: MonotonicTime, peer: BrokerId, since: MonotonicTime) {
-        self.replica.record_activity(now, peer, since);
+        self.replica.record_peer_activity(now, peer, since);
     }
 
     /// Reports the current round-trip time to a peer, in microseconds. The driver calls this when it has connected to
@@ -332,14 +335,14 @@ impl BrokerCore {
     }
 
     /// Returns the next message for a peer.
-    pub fn poll_peer(&mut self) -> Option<(BrokerId, PeerMessage)> {
+    pub fn poll_peer_message(&mut self) -> Option<(BrokerId, PeerMessage)> {
         self.replica.next_message()
     }
 
     /// Transfers leadership to the follower with the longest log, preferring followers with a healthy disk. Does
     /// nothing unless this broker is the leader.
     pub fn transfer_leadership(&mut self, now: MonotonicTime) {
-        self.replica.transfer_leadership_above(now, 0);
+        self.replica.transfer_leadership_above_index(now, 0);
     }
 
     /// Returns the minimum election timeout in microseconds. It adapts to the network, the disk and the CPU.
@@ -350,14 +353,14 @@ impl BrokerCore {
 
     /// Returns whether this broker has been waiting for a CPU for much of the last seconds.
     #[must_use]
-    pub fn is_starved(&self) -> bool {
+    pub fn is_cpu_starved(&self) -> bool {
         self.replica.starvation_delay_ms().is_some()
     }
 
     /// Returns the heartbeat interval in microseconds.
     #[must_use]
-    pub fn heartbeat_us(&self) -> u64 {
-        self.replica.heartbeat_us()
+    pub fn heartbeat_interval_us(&self) -> u64 {
+        self.replica.heartbeat_interval_us()
     }
 
     /// Returns whether this broker is ready to take part in writes and, if not, why.

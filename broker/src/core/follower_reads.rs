@@ -46,7 +46,7 @@ impl BrokerCore {
                         && (!read.is_subscription() || self.replica.can_serve_subscriptions()) =>
                 {
                     if read.is_subscription() {
-                        self.replica.record_readers();
+                        self.replica.record_reader_activity();
                     }
                     reads.push((request.caller, PendingResponse::Read(read)));
                 }
@@ -77,15 +77,15 @@ impl BrokerCore {
 
     /// Ends all subscriptions and watches if the leader has changed, or if this follower has fallen behind. Their
     /// clients then choose a broker again.
-    pub(super) fn check_subscriptions(&mut self) {
+    pub(super) fn end_stale_subscriptions(&mut self) {
         let leadership = self.replica.leadership();
-        let has_changed = std::mem::replace(&mut self.readers_leadership, leadership) != leadership;
+        let has_changed = std::mem::replace(&mut self.subscriptions_leader, leadership) != leadership;
         if self.reads.reader_count() == 0 {
             return;
         }
         match has_changed || !self.replica.can_serve_subscriptions() {
-            true => self.reads.start_eviction(),
-            false => self.replica.record_readers(),
+            true => self.reads.start_reader_eviction(),
+            false => self.replica.record_reader_activity(),
         }
     }
 
@@ -97,8 +97,8 @@ impl BrokerCore {
         context.reads == ReadConsistency::Stale
             && read.can_serve_on_follower()
             && !read.is_subscription()
-            && self.state.machine().end() >= seen.end
+            && self.state.machine().end_offset() >= seen.end
             && self.state.machine().kv().revision() >= seen.revision
-            && self.state.index() >= self.replica.commit_at_startup()
+            && self.state.applied_index() >= self.replica.commit_at_startup()
     }
 }

@@ -6,7 +6,7 @@ use sequor_wal::{Index, ReadError};
 use thiserror::Error;
 
 /// The reason why a core has halted. A halted core never resumes. After [`HaltReason::NeedsSnapshot`], the broker
-/// creates a new core (`run_on` in `io/mod.rs`).
+/// creates a new core (`run_on_host` in `io/mod.rs`).
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum HaltReason {

@@ -17,15 +17,15 @@ impl BrokerCore {
             && self.reads.is_idle()
             && self.responses.is_empty();
         self.halt.is_none()
-            && self.replica.is_idle(self.state.index())
+            && self.replica.is_idle(self.state.applied_index())
             && has_no_requests
             && !self.needs_iteration()
     }
 
     /// Returns whether this leader would announce a broker as unreachable if it stayed silent.
     #[must_use]
-    pub fn may_announce(&self, id: BrokerId) -> bool {
-        self.state.machine().members().get(id).is_some() && !self.replica.is_announced(id)
+    pub fn may_announce_unreachable(&self, id: BrokerId) -> bool {
+        self.state.machine().members().get(id).is_some() && !self.replica.is_announced_unreachable(id)
     }
 
     /// Returns the microseconds from `now` until the leader proposes an entry without a client request, to expire a

@@ -12,13 +12,13 @@
 //!    (`leader/pending_responses.rs`). A duplicate batch is detected here (`evaluate_append` in
 //!    `sequor_state::append`): it gets a response and is not written again.
 //! 3. Raft asks for the entry to be stored and replicated (`replica/raft_node/`). The core stages it in the log. The
-//!    messages to the followers are available immediately from [`BrokerCore::poll_peer`].
+//!    messages to the followers are available immediately from [`BrokerCore::poll_peer_message`].
 //!    [`BrokerCore::poll_write_task`] gives the driver a task that writes and fsyncs the entry.
-//! 4. The driver runs the task and passes its result to [`BrokerCore::handle_synced`]. The followers do the same, and
-//!    their acknowledgements arrive through [`BrokerCore::handle_peer`]. Raft commits the entry once it is durable on a
+//! 4. The driver runs the task and passes its result to [`BrokerCore::handle_write_completion`]. The followers do the same, and
+//!    their acknowledgements arrive through [`BrokerCore::handle_peer_message`]. Raft commits the entry once it is durable on a
 //!    quorum.
 //! 5. The leader computed the result when it proposed the entry, so the response is now available from
-//!    [`BrokerCore::poll_reply`].
+//!    [`BrokerCore::poll_response`].
 //! 6. Every broker applies the entry: it re-evaluates the entry, checks that its results match the leader's, and
 //!    updates its state machine (`applied_state/indexed_state_machine.rs`). Readers can now receive the records.
 //!
@@ -44,7 +44,7 @@
 //!
 //! A broker must not continue after certain faults: its state cannot reproduce an entry's results, the disk returns
 //! corrupt data, or the log has lost entries that the broker acknowledged. The core then *halts*: it stops responding,
-//! and [`BrokerCore::halted`] returns the reason. A panic in an operation before its commit does not stop the broker
+//! and [`BrokerCore::halt_reason`] returns the reason. A panic in an operation before its commit does not stop the broker
 //! (`panic_counts.rs`).
 
 pub mod applied_state;
@@ -163,7 +163,7 @@ pub struct BrokerCore {
     /// The leader to which this follower has sent a ReadIndex request, and when to retry.
     read_index_request: Option<(LeaderChanged, MonotonicTime)>,
     /// The leader under which the current subscriptions and watches started.
-    readers_leadership: Option<LeaderChanged>,
+    subscriptions_leader: Option<LeaderChanged>,
     responses: ResponseQueue,
     retention: RetentionScheduler,
     pins: LogPins,
@@ -205,7 +205,7 @@ impl BrokerCore {
         let state = AppliedState::new(start, log.first_index(), settings.feature_level);
         let members = Arc::clone(state.machine().members());
         Self {
-            replica: Replica::new(&settings, log, state.machine(), (state.index(), commit), now),
+            replica: Replica::new(&settings, log, state.machine(), (state.applied_index(), commit), now),
             state,
             leader: None,
             reads: ReadService::new(settings.timeline),
@@ -214,7 +214,7 @@ impl BrokerCore {
             queue: RequestQueue::default(),
             pending_responses: PendingResponses::default(),
             read_index_request: None,
-            readers_leadership: None,
+            subscriptions_leader: None,
             responses: ResponseQueue::default(),
             retention: RetentionScheduler::new(settings.retention),
             pins,
@@ -291,19 +291,19 @@ impl BrokerCore {
     /// check for new events and then call [`BrokerCore::run_iteration`] again.
     #[must_use]
     pub fn needs_iteration(&self) -> bool {
-        self.halt.is_none() && (self.replica.has_work() || self.budget.is_exhausted())
+        self.halt.is_none() && (self.replica.has_raft_output() || self.budget.is_exhausted())
     }
 
     /// Runs one event-loop iteration, which processes the events that the driver has submitted. The CPU budget limits
     /// an iteration to a few milliseconds, unless a single request takes longer. `wall_ms` is this machine's wall clock
     /// in milliseconds since the Unix epoch: see [`ClockStatus`](sequor_protocol::ClockStatus).
     pub fn run_iteration(&mut self, now: MonotonicTime, wall_ms: u64) {
-        self.run_iteration_with(now, wall_ms, &|_| true);
+        self.run_iteration_with_backpressure(now, wall_ms, &|_| true);
     }
 
     /// Like [`BrokerCore::run_iteration`], with backpressure: a transaction waits while `has_capacity` reports that its
     /// stream cannot take a response. A response can be a thousand times as large as its request.
-    pub fn run_iteration_with(
+    pub fn run_iteration_with_backpressure(
         &mut self,
         now: MonotonicTime,
         wall_ms: u64,
@@ -312,28 +312,28 @@ impl BrokerCore {
         inject_bug!(ExpiryByWallClock, self.replica.clock_mut().sync_to_leader(wall_ms, now));
         self.budget.reset();
         self.update_holds(now);
-        self.replica.log_mut().expire_residency(now.0);
+        self.replica.log_mut().expire_page_cache_residency(now.0);
         let members = self.state.machine().members();
         self.replica.update_wall_clock(now, i64::try_from(wall_ms).unwrap_or(i64::MAX), members.voters());
         self.replica.check_disk_stall(now, members);
         self.replica.check_cpu_starvation(now, members);
         self.replica.check_disk_space(now, members);
-        self.advance(now);
+        self.drain_raft_output(now);
         if self.halt.is_none() {
             self.process_queued_requests(now, has_capacity);
             // A leader always sends the entries that it has just proposed, even if it is over budget. A follower can
             // wait for the next iteration.
             if self.is_leader() || !self.budget.is_exhausted() {
-                self.advance(now);
+                self.drain_raft_output(now);
             }
         }
         if self.halt.is_none() {
-            let ready = self.pending_responses.take_confirmed(self.state.index());
-            self.dispatch(ready);
+            let ready = self.pending_responses.take_confirmed(self.state.applied_index());
+            self.dispatch_responses(ready);
             self.replica.send_commit_notices(now);
             self.plan_retention();
         }
-        self.check_subscriptions();
+        self.end_stale_subscriptions();
     }
 
     /// Returns whether this broker is the leader.
@@ -350,8 +350,8 @@ impl BrokerCore {
 
     /// Returns the end offset of the records that are committed and applied on this broker.
     #[must_use]
-    pub fn end(&self) -> Offset {
-        self.state.machine().end()
+    pub fn end_offset(&self) -> Offset {
+        self.state.machine().end_offset()
     }
 
     /// Returns the log.
@@ -369,7 +369,7 @@ impl BrokerCore {
     /// Returns the index of the last applied entry.
     #[must_use]
     pub fn applied_index(&self) -> Index {
-        self.state.index()
+        self.state.applied_index()
     }
 
     /// Returns the current log time in milliseconds.
@@ -386,7 +386,7 @@ impl BrokerCore {
 
     /// Returns the reason why this core has halted, if it has. The driver must then stop the broker.
     #[must_use]
-    pub fn halted(&self) -> Option<&HaltReason> {
+    pub fn halt_reason(&self) -> Option<&HaltReason> {
         self.halt.as_ref()
     }
 
@@ -407,20 +407,20 @@ impl BrokerCore {
 
     /// Processes Raft's pending output (`Ready` batches) until none is left or the CPU budget is used up. Always
     /// processes at least one batch.
-    fn advance(&mut self, now: MonotonicTime) {
-        self.on_persisted(now);
+    fn drain_raft_output(&mut self, now: MonotonicTime) {
+        self.on_log_persisted(now);
         while self.halt.is_none() {
             self.update_leadership(now);
             self.report_operation_start("replicating entries");
-            let work = match self.replica.next_work() {
+            let work = match self.replica.next_raft_output() {
                 Ok(Some(work)) => work,
                 Ok(None) => break,
                 Err(error) => return self.halt(HaltReason::Log(error)),
             };
-            if let Err(halt) = self.process_raft_work(now, work) {
+            if let Err(halt) = self.process_raft_output(now, work) {
                 return self.halt(halt);
             }
-            self.on_persisted(now);
+            self.on_log_persisted(now);
             if self.budget.is_exhausted() {
                 break;
             }
@@ -428,34 +428,34 @@ impl BrokerCore {
     }
 
     /// Notifies Raft of what has become durable, and sends the messages and early acknowledgements that waited for it.
-    fn on_persisted(&mut self, now: MonotonicTime) {
+    fn on_log_persisted(&mut self, now: MonotonicTime) {
         if self.halt.is_some() {
             return;
         }
         self.send_early_acks();
-        if let Err(halt) = self.replica.on_persisted(now) {
+        if let Err(halt) = self.replica.on_log_persisted(now) {
             self.halt(halt);
         }
     }
 
-    fn process_raft_work(&mut self, now: MonotonicTime, work: RaftOutput) -> Result<(), HaltReason> {
+    fn process_raft_output(&mut self, now: MonotonicTime, work: RaftOutput) -> Result<(), HaltReason> {
         self.replica.send(now, work.messages)?;
         self.send_committed_responses();
         for (round, commit) in work.read_states {
             self.pending_responses.confirm_round(round, commit);
         }
-        if !work.committed.is_empty() {
+        if !work.committed_entries.is_empty() {
             self.report_operation_start("applying entries");
         }
-        for entry in work.committed {
-            self.apply(now, &from_raft(&entry))?;
+        for entry in work.committed_entries {
+            self.apply_entry(now, &from_raft(&entry))?;
         }
-        self.replica.set_applied(self.state.index());
+        self.replica.set_applied_index(self.state.applied_index());
         Ok(())
     }
 
     /// Applies one committed entry, and releases the reads that waited for it.
-    fn apply(&mut self, now: MonotonicTime, entry: &sequor_wal::Entry) -> Result<(), HaltReason> {
+    fn apply_entry(&mut self, now: MonotonicTime, entry: &sequor_wal::Entry) -> Result<(), HaltReason> {
         let (index, members) = (entry.index, Arc::clone(self.state.machine().members()));
         let keys = self.leader.as_mut().and_then(|leader| leader.take_speculative_kv(index));
         let (is_new, mut writes) = (keys.is_none(), 0);
@@ -473,13 +473,13 @@ impl BrokerCore {
         if let Some(leader) = &mut self.leader {
             leader.reconcile_speculative_state(&self.state);
         }
-        let reads = self.pending_responses.take_applied(index);
-        self.dispatch(reads);
+        let reads = self.pending_responses.take_applied_reads(index);
+        self.dispatch_responses(reads);
         // A broker applies the entry that removes it from the cluster, and only then halts.
         self.apply_membership(index, &members)
     }
 
-    fn applied(&self) -> AppliedView<'_> {
+    fn applied_view(&self) -> AppliedView<'_> {
         AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget }
     }
 
@@ -487,6 +487,6 @@ impl BrokerCore {
     /// that of a write request, `LeaseExpiry` or `Retention`.
     #[doc(hidden)]
     pub fn inject_panics(&mut self, operation: &'static str, count: u32) {
-        self.injected_panics.set(operation, count);
+        self.injected_panics.schedule(operation, count);
     }
 }

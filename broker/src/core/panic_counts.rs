@@ -31,7 +31,7 @@ pub(super) struct CaughtPanics {
 
 impl CaughtPanics {
     /// Records a panic in a request. Returns the rejection for the client.
-    pub(super) fn fail_request(&mut self, operation: &'static str, panic: CaughtPanic) -> Rejection {
+    pub(super) fn record_request_panic(&mut self, operation: &'static str, panic: CaughtPanic) -> Rejection {
         self.record(PanicReport { operation, lease: None, panic });
         Rejection::Internal { operation: operation.to_owned() }
     }
@@ -64,12 +64,12 @@ pub(super) struct InjectedPanics(std::cell::Cell<(&'static str, u32)>);
 pub const INJECTED_PANIC_MESSAGE: &str = "injected by a test";
 
 impl InjectedPanics {
-    pub(super) fn set(&self, operation: &'static str, count: u32) {
+    pub(super) fn schedule(&self, operation: &'static str, count: u32) {
         self.0.set((operation, count));
     }
 
     /// Panics if a panic is scheduled for this operation. The panic hook is not called.
-    pub(super) fn trigger(&self, operation: &str) {
+    pub(super) fn panic_if_scheduled(&self, operation: &str) {
         if let (target, count @ 1..) = self.0.get()
             && target == operation
         {

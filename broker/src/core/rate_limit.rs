@@ -72,7 +72,7 @@ impl RateLimiter {
         bytes: usize,
     ) -> Result<(), Rejection> {
         let name = access.quota_owner(principal);
-        let Some(limits) = access.limits(name) else { return Ok(()) };
+        let Some(limits) = access.quotas(name) else { return Ok(()) };
         let RateLimiter(buckets) = self;
         if buckets.len() >= TRACKED_PRINCIPALS_MAX && !buckets.contains_key(name) {
             buckets.retain(|_, buckets| buckets.iter().any(|bucket| bucket.full_at > now));
@@ -102,7 +102,7 @@ impl RateLimiter {
 /// Returns how many connections a principal may have to one broker, or `None` if it has no limit of its own.
 pub(super) fn connection_quota(access: &AclTable, principal: &Principal) -> Option<u64> {
     let name = access.quota_owner(principal);
-    let limit = access.limits(name).and_then(|limits| limits.get(&QuotaKind::Connections)).copied();
+    let limit = access.quotas(name).and_then(|limits| limits.get(&QuotaKind::Connections)).copied();
     let limit = limit.or_else(|| access.has_no_rules(name).then_some(UNKNOWN_PRINCIPAL_CONNECTIONS_MAX));
     limit.filter(|_| *principal != Principal::administrator())
 }
@@ -115,7 +115,7 @@ pub(super) fn check_connections(
 ) -> Result<(), Rejection> {
     let Some(limit) = connection_quota(access, principal) else { return Ok(()) };
     let name = access.quota_owner(principal);
-    let count = clients.all().filter(|other| access.quota_owner(other) == name).count();
+    let count = clients.all_principals().filter(|other| access.quota_owner(other) == name).count();
     if (count as u64) < limit {
         Ok(())
     } else {

@@ -27,9 +27,9 @@ impl BrokerCore {
         if matches!(request, Request::GetStatus(_)) {
             let report = GetStatusResponse {
                 status: self.status(),
-                hashes: self.state.hashes().to_vec(),
+                hashes: self.state.recent_hashes().to_vec(),
                 health: self.health(),
-                activity: self.activity(now),
+                activity: self.activity_stats(now),
             };
             return self.responses.push(caller, Response::GetStatus(Box::new(report)));
         }
@@ -41,15 +41,15 @@ impl BrokerCore {
         }
 
         let deadline = now + u64::from(context.timeout_ms) * 1000;
-        let early_ack = matches!(&request, Request::Append(append) if append.acks == Acks::Leader);
-        let name = request.name();
+        let wants_early_ack = matches!(&request, Request::Append(append) if append.acks == Acks::Leader);
+        let type_name = request.name();
         let queued = context
             .check()
             .and_then(|()| self.check_seen(context))
             .and_then(|()| {
                 let decoded =
                     catch_panic::catch(|| request.check().and_then(|()| DecodedRequest::decode(request)));
-                decoded.map_err(|panic| self.panics.fail_request(name, panic))?
+                decoded.map_err(|panic| self.panics.record_request_panic(type_name, panic))?
             })
             .and_then(|decoded| match decoded {
                 DecodedRequest::Read(read) if self.can_serve_stale(context, &read) => {
@@ -61,10 +61,10 @@ impl BrokerCore {
                         caller,
                         deadline,
                         read_consistency: context.reads,
-                        tokens: context.tokens.clone(),
+                        fencing_tokens: context.tokens.clone(),
                         retries: DiskReadRetries::default(),
-                        early_ack,
-                        name,
+                        wants_early_ack,
+                        type_name,
                         request: decoded,
                     };
                     self.queue.push(queued_request, self.window_bytes())
@@ -84,7 +84,7 @@ impl BrokerCore {
             (Some(seen), _) if seen.timeline != timeline => {
                 Err(Rejection::TimelineMismatch { expected: seen.timeline, found: timeline })
             }
-            (Some(seen), Some(machine)) if seen.end > machine.end() => Err(Rejection::ReplicaBehind),
+            (Some(seen), Some(machine)) if seen.end > machine.end_offset() => Err(Rejection::ReplicaBehind),
             _ => Ok(()),
         }
     }
@@ -124,7 +124,7 @@ impl BrokerCore {
             panics: &mut self.panics,
             halt: &mut self.halt,
         };
-        leader.admit(&mut context, has_capacity);
+        leader.admit_queued_requests(&mut context, has_capacity);
     }
 
     /// Creates or drops the [`Leader`] if this broker has gained or lost leadership.

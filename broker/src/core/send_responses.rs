@@ -12,7 +12,7 @@ impl BrokerCore {
         let released = self
             .pending_responses
             .take_committed(self.replica.commit_index(), |index| self.replica.term_of(index));
-        self.dispatch(released.committed);
+        self.dispatch_responses(released.committed);
         for (caller, response) in released.rejected {
             self.responses.push(caller, response);
         }
@@ -21,16 +21,19 @@ impl BrokerCore {
     /// Sends the early acknowledgements for the entries that are now durable on this leader.
     pub(super) fn send_early_acks(&mut self) {
         if self.replica.is_leader() {
-            let durable = self.replica.log().durable();
+            let durable = self.replica.log().durable_index();
             for (caller, response) in
-                self.pending_responses.take_synced(durable, |index| self.replica.term_of(index))
+                self.pending_responses.take_synced_acks(durable, |index| self.replica.term_of(index))
             {
                 self.responses.push(caller, response);
             }
         }
     }
 
-    pub(super) fn dispatch(&mut self, released: impl IntoIterator<Item = (RequestOrigin, PendingResponse)>) {
+    pub(super) fn dispatch_responses(
+        &mut self,
+        released: impl IntoIterator<Item = (RequestOrigin, PendingResponse)>,
+    ) {
         for (caller, pending) in released {
             match pending {
                 PendingResponse::Write(response) | PendingResponse::NoWrite(response) => {

@@ -40,7 +40,7 @@ pub struct RaftTiming {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RetentionPolicy {
     /// Retain at least this many bytes of the most recent log.
-    pub bytes: Option<u64>,
+    pub keep_bytes: Option<u64>,
     /// Retain records younger than this many milliseconds of log time. Log time stops while no broker runs, and is
     /// unaffected by wrong wall clocks.
     pub age_ms: Option<u64>,

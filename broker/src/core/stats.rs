@@ -8,13 +8,13 @@ use sequor_protocol::{CertificateExpiry, ConnectionStats, DiskSpace, LatencySumm
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SocketStats {
     /// Number of system calls that sent data.
-    pub sends: u64,
+    pub send_calls: u64,
     /// Number of datagrams sent.
     pub datagrams_sent: u64,
     /// Total size of the datagrams sent, in bytes.
     pub bytes_sent: u64,
     /// Number of system calls that received data.
-    pub receives: u64,
+    pub receive_calls: u64,
     /// Number of datagrams received.
     pub datagrams_received: u64,
     /// Total size of the datagrams received, in bytes.
@@ -31,7 +31,7 @@ pub struct IoDriverStats {
     /// The connected clients, and the connections that the broker has rejected.
     pub connections: ConnectionStats,
     /// The memory usage of the process in bytes, excluding the log's mapped pages.
-    pub memory: Option<u64>,
+    pub memory_bytes: Option<u64>,
     /// The latency of fsyncs.
     pub fsync_latency: LatencySummary,
     /// The latency until an entry is durable on a quorum.

@@ -38,7 +38,7 @@ impl BrokerCore {
             certificates,
             usage,
             retention: self.retention_status(),
-            clock: self.clock(),
+            clock: self.clock_status(),
             connections: callers,
             panics,
             checkpoint_error,
@@ -47,25 +47,27 @@ impl BrokerCore {
     }
 
     /// Returns this broker's version, uptime and load.
-    pub(super) fn activity(&self, now: MonotonicTime) -> BrokerActivityStats {
-        let IoDriverStats { memory, fsync_latency: syncs, commit_latency: commits, .. } = self.host_stats;
+    pub(super) fn activity_stats(&self, now: MonotonicTime) -> BrokerActivityStats {
+        let IoDriverStats { memory_bytes: memory, fsync_latency: syncs, commit_latency: commits, .. } =
+            self.host_stats;
         let RequestCounters { writes, reads } = self.request_counters;
         let fenced = self.responses.fenced_count();
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        let uptime_ms = now.since(self.started_at) / 1000;
+        let uptime_ms = now.micros_since(self.started_at) / 1000;
         BrokerActivityStats { version, uptime_ms, memory, writes, reads, fenced, syncs, commits }
     }
 
     /// Returns the wall-clock time that the brokers agree on, and the offset of this machine's clock from it.
     #[must_use]
-    pub fn clock(&self) -> ClockStatus {
+    pub fn clock_status(&self) -> ClockStatus {
         self.replica.wall_clock()
     }
 
     /// Returns the usage of the cluster's limits, and of the quotas that are closest to their limits. The list is
     /// capped because a status is not paginated.
     fn highest_usage(&self) -> Vec<ResourceUsage> {
-        let all = self.state.machine().usage().into_iter().chain(self.host_stats.checkpoint_usage.clone());
+        let all =
+            self.state.machine().resource_usage().into_iter().chain(self.host_stats.checkpoint_usage.clone());
         let (mut of_clients, mut usage): (Vec<_>, Vec<_>) = all.partition(|usage| usage.client.is_some());
         let per_mille =
             |usage: &ResourceUsage| u128::from(usage.count) * 1000 / u128::from(usage.limit.max(1));
@@ -111,18 +113,18 @@ impl BrokerCore {
             leader: self.leader(),
             last_index: self.replica.next_index() - 1,
             commit: self.replica.commit_index(),
-            applied: self.state.index(),
-            end: self.end(),
+            applied: self.state.applied_index(),
+            end: self.end_offset(),
             exhausted: self.exhausted_resource(),
             counters: BrokerCounters {
                 log_syncs: log.log_syncs,
                 vote_syncs: log.vote_syncs,
-                blocks: log.blocks,
+                blocks: log.synced_blocks,
                 block_bytes: log.block_bytes,
-                sends: self.socket_stats.sends,
+                sends: self.socket_stats.send_calls,
                 datagrams_sent: self.socket_stats.datagrams_sent,
                 bytes_sent: self.socket_stats.bytes_sent,
-                receives: self.socket_stats.receives,
+                receives: self.socket_stats.receive_calls,
                 datagrams_received: self.socket_stats.datagrams_received,
                 bytes_received: self.socket_stats.bytes_received,
                 duplicates: self.responses.duplicate_count(),
@@ -134,11 +136,11 @@ impl BrokerCore {
     /// Returns the first offset that clients can read. Earlier records were trimmed.
     #[must_use]
     pub fn first_offset(&self) -> Offset {
-        self.state.machine().first()
+        self.state.machine().first_offset()
     }
 
     /// Returns the members if they have changed since the last call. The driver notifies all connected clients.
-    pub fn poll_members(&mut self) -> Option<Vec<Member>> {
+    pub fn poll_membership_change(&mut self) -> Option<Vec<Member>> {
         let members = self.state.machine().members();
         if Arc::ptr_eq(members, &self.announced_members) {
             return None;
@@ -160,14 +162,14 @@ impl BrokerCore {
 
     /// Returns the handshake message for a client.
     #[must_use]
-    pub fn hello(&self) -> ServerHello {
+    pub fn server_hello(&self) -> ServerHello {
         ServerHello {
             version: wire::VERSION,
             cluster: self.settings.cluster,
             timeline: self.settings.timeline,
             broker: self.settings.broker,
             incarnation: self.settings.incarnation,
-            level: self.state.machine().level(),
+            level: self.state.machine().feature_level(),
             batch_bytes_max: u32::try_from(wire::limits::BATCH_BYTES_MAX).expect("it is below 2 MiB"),
             in_flight_batches_max: u32::try_from(wire::limits::IN_FLIGHT_BATCHES_MAX).expect("it is 4096"),
             leader: self.leader(),
@@ -179,17 +181,17 @@ impl BrokerCore {
     /// Returns the handshake message for a peer. `boot_id` identifies the current run of this process.
     #[must_use]
     pub fn peer_hello(&self, boot_id: u64) -> PeerHello {
-        let last = self.replica.log().last();
+        let last = self.replica.log().last_entry_id();
         PeerHello {
-            versions: PEER_VERSIONS,
+            protocol_versions: PEER_VERSIONS,
             cluster: self.settings.cluster,
             timeline: self.settings.timeline,
             broker: self.settings.broker,
             incarnation: self.settings.incarnation,
             boot_id,
-            level: self.settings.feature_level,
+            feature_level: self.settings.feature_level,
             first_index: self.replica.log().first_index(),
-            last: (last.index, last.term, last.chain),
+            last_entry: (last.index, last.term, last.chained_crc),
         }
     }
 }

@@ -17,7 +17,7 @@ impl MonotonicTime {
 
     /// Returns the microseconds from `earlier` to `self`, or 0 if `earlier` is later.
     #[must_use]
-    pub fn since(self, earlier: Self) -> u64 {
+    pub fn micros_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
@@ -34,7 +34,7 @@ impl Sub for MonotonicTime {
     type Output = u64;
 
     fn sub(self, earlier: Self) -> u64 {
-        self.since(earlier)
+        self.micros_since(earlier)
     }
 }
 
@@ -59,7 +59,7 @@ pub struct LogClock {
     base_ms: u64,
     base_at: MonotonicTime,
     /// The log time of the latest entry, which is a lower bound for the clock.
-    floor_ms: u64,
+    last_entry_time_ms: u64,
     /// Whether this broker is the leader, whose clock the others follow.
     is_leader: bool,
     /// Whether this broker has led or followed a leader since it started.
@@ -70,13 +70,13 @@ impl LogClock {
     /// Creates a clock that reads `base_ms` at `now`.
     #[must_use]
     pub fn new(base_ms: u64, now: MonotonicTime) -> Self {
-        Self { base_ms, base_at: now, floor_ms: base_ms, is_leader: false, is_synced: false }
+        Self { base_ms, base_at: now, last_entry_time_ms: base_ms, is_leader: false, is_synced: false }
     }
 
     /// Returns the current log time in milliseconds.
     #[must_use]
-    pub fn read(&self, now: MonotonicTime) -> u64 {
-        let elapsed_ms = now.since(self.base_at) / 1000;
+    pub fn now_ms(&self, now: MonotonicTime) -> u64 {
+        let elapsed_ms = now.micros_since(self.base_at) / 1000;
         let counted_ms =
             if self.is_leader { elapsed_ms } else { elapsed_ms - elapsed_ms / DRIFT_MARGIN_DIVISOR };
         self.base_ms.saturating_add(counted_ms)
@@ -84,7 +84,7 @@ impl LogClock {
 
     /// Records that this broker has gained or lost leadership.
     pub fn set_leader(&mut self, is_leader: bool, now: MonotonicTime) {
-        self.base_ms = self.read(now);
+        self.base_ms = self.now_ms(now);
         inject_bug!(ExpiryAtElection if is_leader, self.base_ms += 3_600_000);
         self.base_at = now;
         self.is_leader = is_leader;
@@ -93,8 +93,8 @@ impl LogClock {
 
     /// Sets the clock to the leader's log time, but never below the latest log time in the log.
     pub fn sync_to_leader(&mut self, ms: u64, now: MonotonicTime) {
-        inject_bug!(ClockNeverFalls if ms < self.read(now), return);
-        (self.base_ms, self.base_at, self.is_synced) = (ms.max(self.floor_ms), now, true);
+        inject_bug!(ClockNeverFalls if ms < self.now_ms(now), return);
+        (self.base_ms, self.base_at, self.is_synced) = (ms.max(self.last_entry_time_ms), now, true);
     }
 
     /// Advances the clock of a broker that has had no leader since it started to that of a peer. The broker knows only
@@ -104,22 +104,22 @@ impl LogClock {
     /// The last entries of both must have the same term. The peer may otherwise track the clock of an earlier leader,
     /// which is ahead if log time has stopped since.
     pub fn catch_up_with_peer(&mut self, ms: u64, now: MonotonicTime) {
-        if !self.is_synced && ms > self.read(now) {
+        if !self.is_synced && ms > self.now_ms(now) {
             (self.base_ms, self.base_at) = (ms, now);
         }
     }
 
     /// Advances the clock at full speed for the next `micros` microseconds, without the safety margin for drift, as if
     /// the leader's heartbeats had confirmed that time.
-    pub fn advance_without_margin(&mut self, micros: u64) {
+    pub fn advance_without_drift_margin(&mut self, micros: u64) {
         let ms = micros / 1000;
         (self.base_ms, self.base_at) = (self.base_ms + ms, self.base_at + ms * 1000);
     }
 
     /// Advances the clock to at least the log time of an entry.
     pub fn observe_entry(&mut self, ms: u64, now: MonotonicTime) {
-        self.floor_ms = self.floor_ms.max(ms);
-        if ms > self.read(now) {
+        self.last_entry_time_ms = self.last_entry_time_ms.max(ms);
+        if ms > self.now_ms(now) {
             (self.base_ms, self.base_at) = (ms, now);
         }
     }
@@ -133,22 +133,26 @@ mod tests {
     fn log_clock_follows_the_leader_but_never_drops_below_the_log() {
         let mut clock = LogClock::new(500, MonotonicTime::from_ms(10));
         clock.set_leader(true, MonotonicTime::from_ms(10));
-        assert_eq!(clock.read(MonotonicTime::from_ms(40)), 530);
+        assert_eq!(clock.now_ms(MonotonicTime::from_ms(40)), 530);
         clock.sync_to_leader(520, MonotonicTime::from_ms(40));
-        assert_eq!(clock.read(MonotonicTime::from_ms(40)), 520, "a fast clock is set back");
+        assert_eq!(clock.now_ms(MonotonicTime::from_ms(40)), 520, "a fast clock is set back");
         clock.sync_to_leader(400, MonotonicTime::from_ms(40));
-        assert_eq!(clock.read(MonotonicTime::from_ms(40)), 500, "never below the latest log time in the log");
+        assert_eq!(
+            clock.now_ms(MonotonicTime::from_ms(40)),
+            500,
+            "never below the latest log time in the log"
+        );
         clock.observe_entry(900, MonotonicTime::from_ms(50));
         clock.sync_to_leader(800, MonotonicTime::from_ms(60));
-        assert_eq!(clock.read(MonotonicTime::from_ms(70)), 910);
+        assert_eq!(clock.now_ms(MonotonicTime::from_ms(70)), 910);
         assert_eq!(
-            clock.read(MonotonicTime::from_ms(5)),
+            clock.now_ms(MonotonicTime::from_ms(5)),
             900,
             "a monotonic clock that went back counts as no elapsed time"
         );
         clock.set_leader(false, MonotonicTime::from_ms(70));
         assert_eq!(
-            clock.read(MonotonicTime::from_ms(150)),
+            clock.now_ms(MonotonicTime::from_ms(150)),
             910 + 70,
             "a follower subtracts the drift margin"
         );

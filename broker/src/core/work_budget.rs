@@ -51,7 +51,7 @@ impl WorkBudget {
 
     /// Charges the measured cost, less what was already charged during the measurement.
     pub(super) fn charge_measured(&self, measurement: WorkMeasurement) {
-        let measured = measurement.used_units_at_start + measurement.meter.units() as usize;
+        let measured = measurement.used_units_at_start + measurement.meter.units_used() as usize;
         self.used_units.update(|used| used.max(measured));
     }
 }

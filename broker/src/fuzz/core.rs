@@ -22,7 +22,7 @@ use sequor_protocol::{
 use sequor_state::cluster::initial_state::{ClusterWideSettings, InitialClusterConfig, Member};
 use sequor_wal::{BrokerIdentity, Entry, RecoveredLog, WriteTask, disk::memory::MemoryDisk};
 
-use super::peer_messages::fix_up;
+use super::peer_messages::fix_lengths_and_checksum;
 use crate::core::{
     BrokerCore, CoreSettings, CoreStartupState, PeerMessage, RaftTiming, RequestOrigin, StreamId,
     time::MonotonicTime,
@@ -39,7 +39,7 @@ pub(super) fn initial_config() -> InitialClusterConfig {
     let member = |id: u8| Member {
         id: BrokerId(id.into()),
         address: format!("broker-{id}:7400"),
-        certificate: [id; 32],
+        certificate_fingerprint: [id; 32],
     };
     InitialClusterConfig::new((1..=3).map(member).collect(), ClusterWideSettings::default())
         .expect("three members are a cluster")
@@ -48,26 +48,26 @@ pub(super) fn initial_config() -> InitialClusterConfig {
 struct CoreHarness {
     core: BrokerCore,
     now: MonotonicTime,
-    requests: u64,
+    request_count: u64,
     next_sequence: u64,
     /// The committed entries, as they were first read.
-    committed: Vec<Entry>,
+    committed_entries: Vec<Entry>,
 }
 
 /// Runs the input as a sequence of peer messages, client requests and ticks against one broker's core. Panics if a
 /// committed entry is lost or changed.
 pub fn core(data: &[u8]) {
     let mut harness = CoreHarness {
-        core: start(),
+        core: start_core(),
         now: MonotonicTime(0),
-        requests: 0,
+        request_count: 0,
         next_sequence: 0,
-        committed: Vec::new(),
+        committed_entries: Vec::new(),
     };
     let mut rest = data;
     for _ in 0..OPS_MAX {
         let Some((&op, after)) = rest.split_first() else { break };
-        rest = harness.step(op, after);
+        rest = harness.execute_op(op, after);
         if !harness.run_until_idle() {
             break;
         }
@@ -75,14 +75,17 @@ pub fn core(data: &[u8]) {
     }
 }
 
-fn start() -> BrokerCore {
+fn start_core() -> BrokerCore {
     let disk = MemoryDisk::new();
     let identity =
         BrokerIdentity { cluster: CLUSTER, timeline: [8; 16], broker: 1, incarnation: Some([1; 16]) };
-    let sizes =
-        sequor_wal::LogSettings { segment_bytes: 64 << 10, spares: 1, ..sequor_wal::LogSettings::default() };
+    let sizes = sequor_wal::LogSettings {
+        segment_bytes: 64 << 10,
+        spare_segments: 1,
+        ..sequor_wal::LogSettings::default()
+    };
     let opened = sequor_wal::open(Arc::new(disk), &identity, sizes);
-    let RecoveredLog { log, commit, .. } = opened.expect("the disk is empty");
+    let RecoveredLog { log, commit_index, .. } = opened.expect("the disk is empty");
     let settings = CoreSettings {
         retention: Default::default(),
         cluster: ClusterId(CLUSTER),
@@ -95,69 +98,72 @@ fn start() -> BrokerCore {
         seed: 1,
     };
     let start = CoreStartupState::initial(settings.cluster, &initial_config());
-    BrokerCore::new(settings, start, log, commit, MonotonicTime(0))
+    BrokerCore::new(settings, start, log, commit_index, MonotonicTime(0))
 }
 
 impl CoreHarness {
     /// Executes one op. Returns the rest of the input.
-    fn step<'a>(&mut self, op: u8, rest: &'a [u8]) -> &'a [u8] {
+    fn execute_op<'a>(&mut self, op: u8, rest: &'a [u8]) -> &'a [u8] {
         let argument = u64::from(op >> 3);
         match op & 7 {
-            from @ (0 | 1) => return self.message(u64::from(from) + 2, rest),
+            from @ (0 | 1) => return self.inject_peer_message(u64::from(from) + 2, rest),
             2 => {
                 for _ in 0..=argument {
                     self.now = self.now + TICK_US;
                     self.core.handle_tick(self.now);
                 }
             }
-            3 => self.send_request(append(self.next_sequence + argument / 8)),
+            3 => self.send_request(append_request(self.next_sequence + argument / 8)),
             4 => self.send_request(read_request(argument)),
             5 => self.core.handle_peer_lost(BrokerId(2 + argument % 2)),
             6 => {
                 let kinds = [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse];
                 let term = self.core.status().term + (argument + 1) % 2;
-                self.send(2, forged(kinds[(argument % 2) as usize], term));
+                self.send_raft_message(2, forged_message(kinds[(argument % 2) as usize], term));
             }
             _ => {
                 let status = self.core.status();
-                let mut message = forged(MessageType::MsgAppendResponse, status.term);
+                let mut message = forged_message(MessageType::MsgAppendResponse, status.term);
                 message.index = status.last_index.saturating_sub(argument % 4);
-                self.send(3, message);
+                self.send_raft_message(3, message);
             }
         }
         rest
     }
 
-    fn message<'a>(&mut self, from: u64, rest: &'a [u8]) -> &'a [u8] {
+    fn inject_peer_message<'a>(&mut self, from: u64, rest: &'a [u8]) -> &'a [u8] {
         let Some((length, rest)) = rest.split_first_chunk::<2>() else { return &[] };
         let (message, rest) = rest.split_at(usize::from(u16::from_le_bytes(*length)).min(rest.len()));
         let mut message = message.to_vec();
-        fix_up(&mut message);
+        fix_lengths_and_checksum(&mut message);
         if let Ok(mut message) = PeerMessage::decode(Bytes::from(message)) {
             (message.raft.to, message.raft.from) = (1, from);
-            self.core.handle_peer(self.now, BrokerId(from), message);
+            self.core.handle_peer_message(self.now, BrokerId(from), message);
         }
         rest
     }
 
-    fn send(&mut self, from: u64, mut raft: Message) {
+    fn send_raft_message(&mut self, from: u64, mut raft: Message) {
         (raft.to, raft.from) = (1, from);
         let message = PeerMessage {
             raft,
-            chain: 0,
+            prev_log_checksum: 0,
             log_time_ms: 0,
             wall_ms: 0,
-            level: 1,
+            feature_level: 1,
             scheduling_delay_ms: 0,
             has_readers: false,
         };
-        self.core.handle_peer(self.now, BrokerId(from), message);
+        self.core.handle_peer_message(self.now, BrokerId(from), message);
     }
 
     fn send_request(&mut self, request: Request) {
-        self.requests += 1;
-        let caller =
-            RequestOrigin { stream: StreamId(1), id: RequestId(self.requests), ..RequestOrigin::default() };
+        self.request_count += 1;
+        let caller = RequestOrigin {
+            stream: StreamId(1),
+            id: RequestId(self.request_count),
+            ..RequestOrigin::default()
+        };
         let context = RequestMetadata { timeout_ms: 1000, ..RequestMetadata::default() };
         self.core.handle_request(self.now, caller, &context, request);
     }
@@ -167,47 +173,47 @@ impl CoreHarness {
         for iterations in 0.. {
             assert!(iterations < ITERATIONS_MAX, "the core never becomes idle");
             self.core.run_iteration(self.now, 0);
-            while self.core.poll_peer().is_some() || self.core.poll_reply().is_some() {}
-            while let Some(task) = self.core.poll_preallocate(self.now) {
+            while self.core.poll_peer_message().is_some() || self.core.poll_response().is_some() {}
+            while let Some(task) = self.core.poll_preallocate_task(self.now) {
                 self.core.handle_preallocated(self.now, task.run().expect("this disk does not fail"));
             }
             let write_task = self.core.poll_write_task(self.now);
             if let Some(done) = write_task.as_ref().map(WriteTask::run) {
-                self.core.handle_synced(self.now, done.expect("this disk does not fail"));
+                self.core.handle_write_completion(self.now, done.expect("this disk does not fail"));
             } else if !self.core.needs_iteration() {
                 break;
             }
         }
-        if let Some(halt) = self.core.halted() {
+        if let Some(halt) = self.core.halt_reason() {
             assert!(!halt.to_string().is_empty());
         }
-        self.core.halted().is_none()
+        self.core.halt_reason().is_none()
     }
 
     /// Checks that committed entries are neither lost nor changed.
     fn check_invariants(&mut self) {
         let log = self.core.log();
-        let known = self.committed.len() as u64;
+        let known = self.committed_entries.len() as u64;
         assert!(self.core.applied_index() >= known, "the applied index never decreases");
         assert!(log.last_index() >= self.core.applied_index());
-        if let Some(last) = self.committed.last() {
+        if let Some(last) = self.committed_entries.last() {
             assert_eq!(log.entry(known).as_ref().ok(), Some(last), "a committed entry never changes");
         }
         let new = log.entries(known + 1, self.core.applied_index() + 1, u64::MAX);
-        self.committed.extend(new.expect("applied entries are readable"));
+        self.committed_entries.extend(new.expect("applied entries are readable"));
         let written = self.core.state().producers().describe("name").map_or(0, |producer| producer.next.0);
         assert!(written >= self.next_sequence, "the next sequence number never decreases");
         self.next_sequence = written;
     }
 }
 
-fn forged(kind: MessageType, term: u64) -> Message {
+fn forged_message(kind: MessageType, term: u64) -> Message {
     let mut message = Message { term, ..Message::default() };
     message.set_msg_type(kind);
     message
 }
 
-fn append(first: u64) -> Request {
+fn append_request(first: u64) -> Request {
     let mut builder = BatchBuilder::new();
     for at in 0..2 {
         builder.push_value(None, &[at; 20], 0).expect("two small records fit");

@@ -11,7 +11,7 @@ use super::core::initial_config;
 
 /// Parses the input as a metadata file: as the initial cluster configuration, as the pinned peer incarnations, and then
 /// as the contents of one section of the initial configuration.
-pub fn sections(data: &[u8]) {
+pub fn fuzz_sections(data: &[u8]) {
     check_file(data);
     let mut fixed = data.to_vec();
     seal_sections(&mut fixed);
@@ -34,7 +34,7 @@ fn check_file(content: &[u8]) {
     if let Ok(Some(file)) = MultiSectionFile::load(&disk, "genesis") {
         check_initial_config(file.sections.iter().map(|section| (section.id, section.content())));
     }
-    crate::io::fuzz::pins(Arc::new(disk));
+    crate::io::fuzz::fuzz_incarnation_pins(Arc::new(disk));
 }
 
 fn check_initial_config(sections: impl Iterator<Item = (u32, Bytes)>) {

@@ -4,7 +4,7 @@
 use std::error::Error;
 
 /// Returns an error's message, followed by the messages of its sources.
-pub(super) fn with_causes(error: &dyn Error) -> String {
+pub(super) fn format_error_chain(error: &dyn Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| (*cause).source());
     causes.fold(error.to_string(), |all, cause| format!("{all}: {cause}"))
 }

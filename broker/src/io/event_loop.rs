@@ -36,7 +36,7 @@ use tokio::{task::yield_now, time::sleep_until};
 
 use super::{
     ServeError,
-    error_chain::with_causes,
+    error_chain::format_error_chain,
     host_environment::HostEnvironment,
     limits::{
         DELIVERY_BYTES, DELIVERY_BYTES_PER_ITERATION_MAX, DELIVERY_SLICE, LAST_SYNC_TIMEOUT,
@@ -84,32 +84,32 @@ pub(super) struct BrokerEventLoop<'a> {
     peers: Rc<PeerConnections>,
     peer_activity: PeerActivitySampler,
     host: Rc<dyn HostEnvironment>,
-    syncer: WorkerThread<WriteTask>,
+    log_writer: WorkerThread<WriteTask>,
     preallocator: WorkerThread<PreallocateTask>,
-    reader: WorkerThread<DiskReadTask>,
-    copier: WorkerThread<BackupReadTask>,
+    disk_reader: WorkerThread<DiskReadTask>,
+    backup_reader: WorkerThread<BackupReadTask>,
     checkpoints: Checkpointer,
     scrubs: ScrubScheduler,
     monitor: &'a mut MonitorHandle,
     /// When the fsync in flight started.
-    sync_started: Option<Instant>,
+    sync_started_at: Option<Instant>,
     /// Histogram of fsync latencies.
     fsync_latency: Histogram,
     commit_latency: CommitLatency,
     /// Whether the last event-loop iteration ended before everything was processed.
     has_pending_work: bool,
     /// The time spent on readers and watchers since the runtime last polled the sockets.
-    delivery_time: Duration,
+    time_spent_delivering: Duration,
     /// When the last time slice for readers and watchers ended.
     last_delivery: Instant,
     /// The term and the leader that this process has last logged.
     logged_leader: (u64, Option<BrokerId>),
     /// When the disk stall started, and whether it has been logged.
-    stall: Option<(Instant, bool)>,
+    disk_stall: Option<(Instant, bool)>,
     /// Whether the slow-disk warning has been logged.
-    logged_slow_disk: bool,
+    has_logged_slow_disk: bool,
     /// Whether the clock skew warning has been logged.
-    logged_clock_skew: bool,
+    has_logged_clock_skew: bool,
     /// The first readable offset, as last logged.
     logged_first_offset: Offset,
     logged_exhaustion: Option<SegmentResourceKind>,
@@ -134,23 +134,23 @@ impl<'a> BrokerEventLoop<'a> {
             peers,
             peer_activity: PeerActivitySampler::default(),
             host,
-            syncer: WorkerThread::start(on_failure)?,
+            log_writer: WorkerThread::start(on_failure)?,
             preallocator: WorkerThread::start(on_failure)?,
-            reader: WorkerThread::start(on_failure)?,
-            copier: WorkerThread::start(on_failure)?,
+            disk_reader: WorkerThread::start(on_failure)?,
+            backup_reader: WorkerThread::start(on_failure)?,
             checkpoints: Checkpointer::start(checkpoints, on_failure)?,
             scrubs,
             monitor,
-            sync_started: None,
+            sync_started_at: None,
             fsync_latency: Histogram::default(),
             commit_latency: CommitLatency::default(),
             has_pending_work: false,
-            delivery_time: Duration::ZERO,
+            time_spent_delivering: Duration::ZERO,
             last_delivery: Instant::now(),
             logged_leader: (0, None),
-            stall: None,
-            logged_slow_disk: false,
-            logged_clock_skew: false,
+            disk_stall: None,
+            has_logged_slow_disk: false,
+            has_logged_clock_skew: false,
             logged_first_offset: first,
             logged_exhaustion: None,
             phase: ShutdownPhase::Serving,
@@ -168,23 +168,23 @@ impl<'a> BrokerEventLoop<'a> {
         let mut stop = pin!(stop);
         let mut due = self.run_iteration(true)?;
         let mut tick = pin!(sleep_until(due.into()));
-        while !self.is_done() {
-            if self.delivery_time >= DELIVERY_SLICE {
+        while !self.is_shutdown_complete() {
+            if self.time_spent_delivering >= DELIVERY_SLICE {
                 self.yield_to_other_work().await?;
             }
             tokio::select! {
                 biased;
-                () = self.broker.notified() => {}
-                done = self.syncer.next_result() => self.handle_synced(done?),
+                () = self.broker.wait_for_wakeup() => {}
+                done = self.log_writer.next_result() => self.handle_write_completion(done?),
                 spare = self.preallocator.next_result() => self.handle_preallocated(spare?),
-                read = self.reader.next_result() => self.broker.core().handle_disk_read(&read?),
-                returned = self.copier.next_result() => self.broker.core().handle_backup_read(self.broker.now(), returned?),
+                read = self.disk_reader.next_result() => self.broker.core().handle_disk_read(&read?),
+                returned = self.backup_reader.next_result() => self.broker.core().handle_backup_read(self.broker.now(), returned?),
                 () = &mut tick => {}
                 () = &mut stop, if self.phase == ShutdownPhase::Serving => self.start_shutdown(),
                 () = yield_now(), if self.has_pending_work => {}
             }
             if !self.has_pending_work {
-                self.broker.pacer.wait_for_turn().await;
+                self.broker.pacer.wait_for_next_iteration().await;
             }
             let next = self.run_iteration(true)?;
             if next != due {
@@ -199,7 +199,7 @@ impl<'a> BrokerEventLoop<'a> {
     /// Lets all other tasks run before subscribers get their next time slice. A task that yields resumes after the
     /// runtime has run the other tasks and polled its sockets and timers.
     async fn yield_to_other_work(&mut self) -> Result<(), ServeError> {
-        self.delivery_time = Duration::ZERO;
+        self.time_spent_delivering = Duration::ZERO;
         // The first yield polls the sockets; the second runs the tasks that read them.
         yield_now().await;
         yield_now().await;
@@ -212,23 +212,23 @@ impl<'a> BrokerEventLoop<'a> {
     /// Runs one event-loop iteration: passes the accumulated events to the core and executes its output. Returns when
     /// the next tick is due.
     fn run_iteration(&mut self, should_deliver: bool) -> Result<Instant, ServeError> {
-        while let Some(done) = self.syncer.try_next_result() {
-            self.handle_synced(done?);
+        while let Some(done) = self.log_writer.try_next_result() {
+            self.handle_write_completion(done?);
         }
         while let Some(spare) = self.preallocator.try_next_result() {
             self.handle_preallocated(spare?);
         }
-        while let Some(read) = self.reader.try_next_result() {
+        while let Some(read) = self.disk_reader.try_next_result() {
             self.broker.core().handle_disk_read(&read?);
         }
         let broker = Rc::clone(&self.broker);
         let mut core = broker.core();
         let now = broker.now();
-        broker.pacer.start_iteration(broker.instant(now));
+        broker.pacer.start_iteration(broker.to_instant(now));
         core.handle_tick(now);
         self.peer_activity.sample(now, &self.peers, &mut core);
         core.set_socket_stats(broker.network().socket.traffic());
-        core.run_iteration_with(now, wall_ms(), &|stream| broker.can_accept_response(stream));
+        core.run_iteration_with_backpressure(now, wall_ms(), &|stream| broker.can_accept_response(stream));
         check_halted(&broker, &core).map_err(|error| match error {
             ServeError::Corrupt(mut corruptions) => {
                 let found = self.scrubs.take_corruptions().into_iter();
@@ -241,21 +241,22 @@ impl<'a> BrokerEventLoop<'a> {
         })?;
         self.execute_output(&mut core);
         self.peers.update_members(Arc::clone(core.state().members()));
-        let has_served_all = self.send_responses(&mut core) & (should_deliver && self.deliver(&mut core));
-        self.submit_reads(&mut core);
+        let has_served_all =
+            self.send_responses(&mut core) & (should_deliver && self.send_deliveries(&mut core));
+        self.submit_disk_reads(&mut core);
         self.advance_shutdown(&mut core);
-        broker.loop_timer().end_iteration(Duration::from_micros(core.heartbeat_us()));
+        broker.loop_timer().end_iteration(Duration::from_micros(core.heartbeat_interval_us()));
         // If the log cannot be read, the core first notifies its readers; only then does this broker stop.
-        self.has_pending_work = core.needs_iteration() || !has_served_all || core.halted().is_some();
-        Ok(broker.instant(core.next_timeout()))
+        self.has_pending_work = core.needs_iteration() || !has_served_all || core.halt_reason().is_some();
+        Ok(broker.to_instant(core.next_timeout()))
     }
 
     /// Executes the core's output. Disk writes go first, because they take longest. Messages to peers go next, because
     /// the peers must fsync too. Clients are served afterwards.
     fn execute_output(&mut self, core: &mut BrokerCore) {
-        self.submit_sync(core);
+        self.submit_write_task(core);
         let mut lost = BTreeSet::new();
-        while let Some((peer, message)) = core.poll_peer() {
+        while let Some((peer, message)) = core.poll_peer_message() {
             if !self.peers.send(peer, &message) {
                 lost.insert(peer);
             }
@@ -266,7 +267,7 @@ impl<'a> BrokerEventLoop<'a> {
         if let Some(leader) = core.poll_leader_change() {
             self.broker.broadcast(&Response::LeaderChanged(leader));
         }
-        if let Some(members) = core.poll_members() {
+        if let Some(members) = core.poll_membership_change() {
             self.broker.broadcast(&Response::MembersChanged(members));
         }
         while let Some(follower) = core.poll_unreachable_follower() {
@@ -280,17 +281,17 @@ impl<'a> BrokerEventLoop<'a> {
         self.check_clock_skew(core);
         self.log_trims(core);
         self.host.observe(&status, core.readiness());
-        if self.monitor.is_due() {
+        if self.monitor.is_publish_due() {
             self.update_monitor(core, status);
         }
-        while let Some(task) = core.poll_preallocate(self.broker.now()) {
+        while let Some(task) = core.poll_preallocate_task(self.broker.now()) {
             self.preallocator.submit(task);
         }
         while let Some(copy_job) = core.poll_backup_read() {
-            self.copier.submit(copy_job);
+            self.backup_reader.submit(copy_job);
         }
         self.checkpoints.poll(self.broker.now(), core);
-        self.log_exhaustion(core);
+        self.log_resource_exhaustion(core);
         while let Some(PanicReport { operation, lease, panic }) = core.poll_panic() {
             let lease = lease.map(|lease| lease.0);
             tracing::error!(operation, lease, error = %panic, "an operation panicked; it changed nothing");
@@ -298,10 +299,10 @@ impl<'a> BrokerEventLoop<'a> {
         self.scrubs.poll(core, &mut self.checkpoints);
     }
 
-    fn submit_sync(&mut self, core: &mut BrokerCore) {
+    fn submit_write_task(&mut self, core: &mut BrokerCore) {
         if let Some(task) = core.poll_write_task(self.broker.now()) {
-            self.sync_started = Some(Instant::now());
-            self.syncer.submit(task);
+            self.sync_started_at = Some(Instant::now());
+            self.log_writer.submit(task);
         }
     }
 
@@ -309,34 +310,34 @@ impl<'a> BrokerEventLoop<'a> {
         let broker = &self.broker;
         let credentials = broker.network().credentials();
         let callers = broker.connection_stats();
-        let (disk_space, memory) = self.monitor.resource_usage();
+        let (disk_space, memory_bytes) = self.monitor.resource_usage();
         core.set_host_stats(IoDriverStats {
             disk_space,
             certificates: credentials.certificates(),
             connections: callers.clone(),
-            memory,
+            memory_bytes,
             fsync_latency: self.fsync_latency.summary(),
             commit_latency: self.commit_latency.histogram.summary(),
-            checkpoint_error: self.checkpoints.error.clone(),
-            checkpoint_usage: Some(self.checkpoints.usage()),
+            checkpoint_error: self.checkpoints.last_error.clone(),
+            checkpoint_usage: Some(self.checkpoints.size_usage()),
         });
         self.monitor.publish(StatusSnapshot {
             taken_at: Instant::now(),
-            cluster: core.hello().cluster,
+            cluster: core.server_hello().cluster,
             status,
             readiness: core.readiness(),
             first_offset: core.first_offset(),
-            clock: core.clock(),
+            clock: core.clock_status(),
             panics: core.panics(),
-            checkpoint_usage: self.checkpoints.usage(),
+            checkpoint_usage: self.checkpoints.size_usage(),
             retention: core.retention_status(),
-            is_checkpoint_failing: self.checkpoints.error.is_some(),
-            state: core.state_and_log_time(),
-            is_behind: false,
+            is_checkpoint_failing: self.checkpoints.last_error.is_some(),
+            state_and_log_time: core.state_and_log_time(),
+            is_apply_lagging: false,
             connections: callers,
-            readers: core.reader_count() as u64,
+            reader_count: core.reader_count() as u64,
             rejection_totals: broker.rejections().totals(),
-            peers: self.peers.link_states(),
+            peer_link_states: self.peers.link_states(),
             certificates: credentials.certificates(),
             client_certificates: broker.client_certificates(),
             fsync_latency: self.fsync_latency,
@@ -348,8 +349,10 @@ impl<'a> BrokerEventLoop<'a> {
     /// Sends responses to the clients that can accept them. Returns `false` if more may be pending.
     fn send_responses(&self, core: &mut BrokerCore) -> bool {
         let start = Instant::now();
-        while let Some(reply) = core.poll_reply_with(|stream| self.broker.can_accept_response(stream)) {
-            self.dispatch_reply(core, reply);
+        while let Some(reply) =
+            core.poll_response_with_capacity(|stream| self.broker.can_accept_response(stream))
+        {
+            self.dispatch_response(core, reply);
             if start.elapsed() >= SERVING_TIME_PER_ITERATION_MAX {
                 return false;
             }
@@ -359,16 +362,16 @@ impl<'a> BrokerEventLoop<'a> {
 
     /// Sends the next deliveries to subscribers and watchers. Returns `false` if more may be pending. The time slice is
     /// as long as the time since the previous one, within fixed bounds, so that they keep up with the writers.
-    fn deliver(&mut self, core: &mut BrokerCore) -> bool {
+    fn send_deliveries(&mut self, core: &mut BrokerCore) -> bool {
         let (start, mut bytes) = (Instant::now(), 0);
         let slice = (start - self.last_delivery).clamp(DELIVERY_SLICE, SERVING_TIME_PER_ITERATION_MAX);
-        let delivering = self.delivery_time;
+        let delivering = self.time_spent_delivering;
         while let Some(delivery) = core.poll_delivery(DELIVERY_BYTES) {
             bytes += content_bytes(&delivery.response);
-            self.dispatch_reply(core, delivery);
+            self.dispatch_response(core, delivery);
             self.last_delivery = Instant::now();
             let took = self.last_delivery - start;
-            self.delivery_time = delivering + took;
+            self.time_spent_delivering = delivering + took;
             if bytes >= DELIVERY_BYTES_PER_ITERATION_MAX || took >= slice {
                 return false;
             }
@@ -377,15 +380,15 @@ impl<'a> BrokerEventLoop<'a> {
     }
 
     /// Submits the disk reads that pending responses and deliveries need.
-    fn submit_reads(&self, core: &mut BrokerCore) {
+    fn submit_disk_reads(&self, core: &mut BrokerCore) {
         while let Some(reading) = core.poll_disk_read() {
-            self.reader.submit(reading);
+            self.disk_reader.submit(reading);
         }
     }
 
-    fn dispatch_reply(&self, core: &mut BrokerCore, reply: OutgoingResponse) {
+    fn dispatch_response(&self, core: &mut BrokerCore, reply: OutgoingResponse) {
         let stream = reply.caller.stream;
-        if !self.broker.dispatch_reply(reply) {
+        if !self.broker.dispatch_response(reply) {
             core.handle_stream_closed(stream);
         }
     }
@@ -396,9 +399,9 @@ impl<'a> BrokerEventLoop<'a> {
         if now == self.logged_leader {
             return;
         }
-        if core.is_stalled() && self.logged_leader.1 == Some(status.id) {
+        if core.is_disk_stalled() && self.logged_leader.1 == Some(status.id) {
             tracing::warn!("this broker is stepping down as leader because its disk is stalled or full");
-        } else if core.is_starved() && self.logged_leader.1 == Some(status.id) {
+        } else if core.is_cpu_starved() && self.logged_leader.1 == Some(status.id) {
             tracing::warn!("this broker is starved of CPU, and is no longer the leader");
         }
         self.logged_leader = now;
@@ -414,9 +417,9 @@ impl<'a> BrokerEventLoop<'a> {
     /// Logs the start and the end of a disk stall. Short stalls are not logged.
     fn log_disk_stall(&mut self, core: &BrokerCore) {
         // If the disk is full, the broker has already logged that.
-        let is_stalled = core.is_stalled() && core.exhausted_resource().is_none();
-        match self.stall {
-            None if is_stalled => self.stall = Some((Instant::now(), false)),
+        let is_stalled = core.is_disk_stalled() && core.exhausted_resource().is_none();
+        match self.disk_stall {
+            None if is_stalled => self.disk_stall = Some((Instant::now(), false)),
             Some((since, false)) if is_stalled && since.elapsed() >= STALL_LOG_THRESHOLD => {
                 if core.is_leader() {
                     tracing::warn!(
@@ -427,13 +430,13 @@ impl<'a> BrokerEventLoop<'a> {
                         "the disk is stalled: this broker stores no entries until the disk responds"
                     );
                 }
-                self.stall = Some((since, true));
+                self.disk_stall = Some((since, true));
             }
             Some((since, was_logged)) if !is_stalled => {
                 if was_logged {
                     tracing::warn!(seconds = since.elapsed().as_secs(), "the disk is responding again");
                 }
-                self.stall = None;
+                self.disk_stall = None;
             }
             _ => {}
         }
@@ -441,8 +444,8 @@ impl<'a> BrokerEventLoop<'a> {
 
     /// Logs once if fsyncs are slow enough to extend the election timeout.
     fn log_slow_disk(&mut self, core: &BrokerCore) {
-        if let Some(sync_us) = core.slow_sync_us().filter(|_| !self.logged_slow_disk) {
-            self.logged_slow_disk = true;
+        if let Some(sync_us) = core.slow_sync_us().filter(|_| !self.has_logged_slow_disk) {
+            self.has_logged_slow_disk = true;
             tracing::warn!(
                 sync_ms = sync_us / 1000,
                 election_ms = core.election_timeout_us() / 1000,
@@ -454,19 +457,19 @@ impl<'a> BrokerEventLoop<'a> {
 
     /// Updates the time used for certificate validation, and logs when the local clock becomes skewed or recovers.
     fn check_clock_skew(&mut self, core: &BrokerCore) {
-        let ClockStatus { ahead_ms, .. } = core.clock();
-        self.broker.network().credentials().tls.time().set_clock_skew(ahead_ms);
+        let ClockStatus { ahead_ms, .. } = core.clock_status();
+        self.broker.network().credentials().tls.time_provider().set_clock_skew(ahead_ms);
         let is_wrong = ahead_ms.unsigned_abs() >= ClockStatus::SKEW_THRESHOLD_MS;
-        if is_wrong && !self.logged_clock_skew {
+        if is_wrong && !self.has_logged_clock_skew {
             let ahead_s = ahead_ms / 1000;
             tracing::warn!(
                 ahead_s,
                 "the local clock is skewed: this broker uses the time of the other brokers"
             );
-        } else if !is_wrong && self.logged_clock_skew {
+        } else if !is_wrong && self.has_logged_clock_skew {
             tracing::info!("the local clock is no longer skewed");
         }
-        self.logged_clock_skew = is_wrong;
+        self.has_logged_clock_skew = is_wrong;
     }
 
     /// Logs each trim, because trimmed records cannot be recovered.
@@ -482,16 +485,17 @@ impl<'a> BrokerEventLoop<'a> {
         }
     }
 
-    fn handle_synced(&mut self, done: WriteCompletion) {
-        self.fsync_latency.record(self.sync_started.take().map_or(Duration::ZERO, |since| since.elapsed()));
-        self.broker.core().handle_synced(self.broker.now(), done);
+    fn handle_write_completion(&mut self, done: WriteCompletion) {
+        self.fsync_latency
+            .record(self.sync_started_at.take().map_or(Duration::ZERO, |since| since.elapsed()));
+        self.broker.core().handle_write_completion(self.broker.now(), done);
     }
 
     fn handle_preallocated(&mut self, prepared: PreallocateResult) {
         self.broker.core().handle_preallocated(self.broker.now(), prepared);
     }
 
-    fn log_exhaustion(&mut self, core: &BrokerCore) {
+    fn log_resource_exhaustion(&mut self, core: &BrokerCore) {
         let before = std::mem::replace(&mut self.logged_exhaustion, core.exhausted_resource());
         match core.exhausted_resource() {
             now if now == before => {}
@@ -524,16 +528,16 @@ impl<'a> BrokerEventLoop<'a> {
             && (!core.is_leader() || Instant::now() >= until)
         {
             core.prepare_to_stop();
-            self.submit_sync(core);
+            self.submit_write_task(core);
             self.phase = ShutdownPhase::Draining { deadline: Instant::now() + LAST_SYNC_TIMEOUT };
         }
     }
 
-    fn is_done(&self) -> bool {
+    fn is_shutdown_complete(&self) -> bool {
         match self.phase {
             ShutdownPhase::Serving | ShutdownPhase::TransferringLeadership { .. } => false,
             ShutdownPhase::Draining { deadline: until } => {
-                let drained = self.sync_started.is_none() && self.broker.all_responses_written();
+                let drained = self.sync_started_at.is_none() && self.broker.all_responses_written();
                 drained || Instant::now() >= until
             }
         }
@@ -557,18 +561,21 @@ impl Drop for BrokerEventLoop<'_> {
 }
 
 fn check_halted(broker: &Broker, core: &BrokerCore) -> Result<(), ServeError> {
-    if let Some(HaltReason::NeedsSnapshot { leader }) = core.halted() {
+    if let Some(HaltReason::NeedsSnapshot { leader }) = core.halt_reason() {
         return Err(ServeError::NeedsSnapshot { leader: *leader });
     }
-    if let Some(halt) = core.halted() {
-        tracing::error!(error = with_causes(halt), "this broker has halted; it acknowledges nothing more");
+    if let Some(halt) = core.halt_reason() {
+        tracing::error!(
+            error = format_error_chain(halt),
+            "this broker has halted; it acknowledges nothing more"
+        );
         if halt.forbids_restart() {
             broker.mark_do_not_start(&halt.to_string());
         }
         if let HaltReason::Log(ReadError::Corrupt(corruption)) = halt {
             return Err(ServeError::Corrupt(vec![corruption.clone()]));
         }
-        return Err(ServeError::Halted { reason: with_causes(halt) });
+        return Err(ServeError::Halted { reason: format_error_chain(halt) });
     }
     if broker.has_panicked() {
         return Err(ServeError::Panicked);

@@ -14,7 +14,7 @@ use sequor_wal::{Disk, sections_file::MultiSectionFile};
 
 use super::peers::{
     peer_incarnations::IncarnationPins,
-    stream_framing::{ByteSource, MessageReader, framed},
+    stream_framing::{ByteSource, MessageReader, with_length_prefix},
 };
 use crate::core::{PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, PeerHello, PeerMessage};
 
@@ -39,12 +39,12 @@ type StreamContents = (Vec<Bytes>, Result<(), String>);
 
 /// Parses the input as a peer's stream: once as a handshake message, and once as a stream of Raft messages. The first
 /// byte decides how the rest is split into chunks.
-pub fn peer_stream(data: &[u8]) {
+pub fn fuzz_peer_stream(data: &[u8]) {
     let Some((&chunk_size, stream)) = data.split_first() else { return };
     for limit in [PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX] {
-        let whole = poll_ready(read(stream, stream.len().max(1), limit));
+        let whole = poll_ready(read_in_chunks(stream, stream.len().max(1), limit));
         assert_eq!(
-            poll_ready(read(stream, usize::from(chunk_size) + 1, limit)),
+            poll_ready(read_in_chunks(stream, usize::from(chunk_size) + 1, limit)),
             whole,
             "the result does not depend on chunk boundaries"
         );
@@ -53,7 +53,7 @@ pub fn peer_stream(data: &[u8]) {
         for message in messages {
             let bytes;
             (bytes, rest) = rest.split_at(4 + message.len());
-            assert_eq!(framed(vec![message.clone()]).concat(), bytes);
+            assert_eq!(with_length_prefix(vec![message.clone()]).concat(), bytes);
             check_hello_round_trip(&message);
             let _either = PeerMessage::decode(message);
         }
@@ -61,7 +61,7 @@ pub fn peer_stream(data: &[u8]) {
     }
 }
 
-async fn read(stream: &[u8], chunk_size: usize, limit: usize) -> StreamContents {
+async fn read_in_chunks(stream: &[u8], chunk_size: usize, limit: usize) -> StreamContents {
     let chunks = stream.chunks(chunk_size).map(Bytes::copy_from_slice).collect();
     let mut reader = MessageReader::new(ChunkSource(chunks), limit);
     let mut messages = Vec::new();
@@ -85,7 +85,7 @@ fn check_hello_round_trip(bytes: &[u8]) {
 }
 
 /// Fuzzes the parser of the file with the peers' pinned incarnations.
-pub(crate) fn pins(disk: Arc<dyn Disk>) {
+pub(crate) fn fuzz_incarnation_pins(disk: Arc<dyn Disk>) {
     let mut pins = match IncarnationPins::load(Arc::clone(&disk)) {
         Ok(pins) => pins,
         Err(error) => return assert!(!error.to_string().is_empty()),
@@ -97,15 +97,15 @@ pub(crate) fn pins(disk: Arc<dyn Disk>) {
         let (peer, incarnation) = content.split_at(8);
         let peer = BrokerId(u64::from_le_bytes(peer.try_into().expect("eight bytes")));
         let known = Incarnation(incarnation.try_into().expect("a pin has 24 bytes"));
-        pins.check(peer, known).expect("a peer with its pinned incarnation is accepted");
-        pins.check(peer, Incarnation(known.0.map(|byte| !byte)))
+        pins.check_or_pin(peer, known).expect("a peer with its pinned incarnation is accepted");
+        pins.check_or_pin(peer, Incarnation(known.0.map(|byte| !byte)))
             .expect_err("a peer with another incarnation is rejected");
     }
     if sections.len() < 1000 {
         let (peer, known) = (BrokerId(u64::MAX), Incarnation([5; 16]));
-        if pins.check(peer, known).is_ok() {
+        if pins.check_or_pin(peer, known).is_ok() {
             let mut again = IncarnationPins::load(disk).expect("it was just written");
-            again.check(peer, known).expect("a pin is durable before it takes effect");
+            again.check_or_pin(peer, known).expect("a pin is durable before it takes effect");
         }
     }
 }

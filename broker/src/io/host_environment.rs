@@ -118,7 +118,7 @@ impl StandaloneEnvironment {
 
 impl HostEnvironment for StandaloneEnvironment {
     fn socket(&self, listen: &Address) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        Ok(Arc::new(LowWakeupSocket::new(quic::socket(listen)?)?))
+        Ok(Arc::new(LowWakeupSocket::new(quic::bind_socket(listen)?)?))
     }
 
     fn allows_further_sockets(&self) -> bool {
@@ -127,7 +127,7 @@ impl HostEnvironment for StandaloneEnvironment {
 
     fn observe(&self, status: &BrokerStatus, readiness: BrokerReadiness) {
         self.is_serving.store(true, Ordering::Relaxed);
-        self.service.observe(status, readiness);
+        self.service.report_status(status, readiness);
     }
 
     fn report_repair(&self, progress: &str) {

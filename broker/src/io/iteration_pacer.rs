@@ -44,7 +44,7 @@ struct WriteLoad {
 
 impl WriteLoad {
     /// Returns the interval between iterations for this load, which has arrived within `window`.
-    fn interval(&self, window: Duration, interval_max: Duration) -> Duration {
+    fn iteration_interval(&self, window: Duration, interval_max: Duration) -> Duration {
         let writes = self.writes.max(1) as f64;
         let by_clients = self.streams.len() as f64 / writes / WRITE_PERIOD_DIVISOR;
         let by_bytes = GATHERED_BYTES_MAX / self.bytes.max(1) as f64;
@@ -65,46 +65,47 @@ struct PacerState {
     interval: Duration,
     last_iteration: Instant,
     /// Whether the runtime was last idle after the interval had ended. It has then read all datagrams of the interval.
-    is_drained: bool,
+    was_idle_after_interval: bool,
 }
 
 /// Paces the event-loop iterations of one broker.
 #[derive(Debug)]
 pub(crate) struct IterationPacer {
     interval_max: Duration,
-    state: Mutex<PacerState>,
-    idle: Notify,
+    lock_state: Mutex<PacerState>,
+    runtime_idle: Notify,
 }
 
 impl IterationPacer {
     /// Creates a pacer whose interval never exceeds `interval_max`.
     pub(super) fn new(interval_max: Duration) -> Self {
-        let (load, interval, is_drained) = Default::default();
+        let (load, interval, was_idle_after_interval) = Default::default();
         let now = Instant::now();
-        let state = PacerState { load, window_start: now, interval, last_iteration: now, is_drained };
-        Self { interval_max, state: Mutex::new(state), idle: Notify::new() }
+        let state =
+            PacerState { load, window_start: now, interval, last_iteration: now, was_idle_after_interval };
+        Self { interval_max, lock_state: Mutex::new(state), runtime_idle: Notify::new() }
     }
 
     /// Locks the state. Only the broker's thread does so, so this never blocks.
-    fn state(&self) -> MutexGuard<'_, PacerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_state(&self) -> MutexGuard<'_, PacerState> {
+        self.lock_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a write request of this size in bytes.
     pub(super) fn record_write(&self, stream: StreamId, bytes: usize) {
-        let load = &mut self.state().load;
+        let load = &mut self.lock_state().load;
         load.streams.insert(stream);
         (load.writes, load.bytes) = (load.writes + 1, load.bytes + bytes);
     }
 
     /// Waits until the next iteration may start. On a runtime that is never idle, waits for a second interval.
-    pub(super) async fn wait_for_turn(&self) {
-        let PacerState { interval, last_iteration, .. } = *self.state();
+    pub(super) async fn wait_for_next_iteration(&self) {
+        let PacerState { interval, last_iteration, .. } = *self.lock_state();
         if !interval.is_zero() {
             let drained = async {
-                self.idle.notified().await;
-                while !self.state().is_drained {
-                    self.idle.notified().await;
+                self.runtime_idle.notified().await;
+                while !self.lock_state().was_idle_after_interval {
+                    self.runtime_idle.notified().await;
                 }
             };
             let _never_idle = timeout_at((last_iteration + 2 * interval).into(), drained).await;
@@ -113,10 +114,10 @@ impl IterationPacer {
 
     /// Records the start of an iteration, and adapts the interval to the load.
     pub(super) fn start_iteration(&self, now: Instant) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let window = now - state.window_start;
         if window >= WINDOW {
-            state.interval = mem::take(&mut state.load).interval(window, self.interval_max);
+            state.interval = mem::take(&mut state.load).iteration_interval(window, self.interval_max);
             state.window_start = now;
         }
         state.last_iteration = now;
@@ -125,12 +126,12 @@ impl IterationPacer {
     /// Blocks the thread for the rest of the interval. The runtime calls this when no task can run, before it waits for
     /// I/O.
     pub(super) fn on_idle(&self) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         if !state.interval.is_zero() {
             let rest = state.interval.saturating_sub(state.last_iteration.elapsed());
-            state.is_drained = rest.is_zero();
+            state.was_idle_after_interval = rest.is_zero();
             thread::sleep(rest);
-            self.idle.notify_waiters();
+            self.runtime_idle.notify_waiters();
         }
     }
 }
@@ -147,7 +148,7 @@ mod tests {
         let writes = writes_per_second * WINDOW.as_millis() as u64 / 1000;
         (0..writes).for_each(|write| pacer.record_write(StreamId(write % clients), bytes_per_write));
         let now = Instant::now();
-        pacer.state().window_start = now.checked_sub(WINDOW).unwrap();
+        pacer.lock_state().window_start = now.checked_sub(WINDOW).unwrap();
         pacer.start_iteration(now);
     }
 
@@ -166,7 +167,7 @@ mod tests {
             (256, 0, 0, 0.0),
         ] {
             apply_load(&pacer, clients, writes_per_second, bytes_per_write);
-            let interval_us = pacer.state().interval.as_secs_f64() * 1e6;
+            let interval_us = pacer.lock_state().interval.as_secs_f64() * 1e6;
             assert!(
                 (interval_us - expected_us).abs() < 1.0,
                 "{clients}, {writes_per_second}/s: {interval_us}"
@@ -187,7 +188,7 @@ mod tests {
             }
             let start = Instant::now();
             apply_load(&pacer, 256, 8000, 200);
-            runtime.block_on(pacer.wait_for_turn());
+            runtime.block_on(pacer.wait_for_next_iteration());
             assert!(start.elapsed() >= INTERVAL_MAX.mul_f64(0.99), "{is_busy}");
         }
     }

@@ -111,15 +111,15 @@ pub fn run(config: &Config) -> Result<(), ServeError> {
     let signals =
         SignalBridge::install().map_err(|source| ServeError::System { what: "signal handlers", source })?;
     let host = Rc::new(StandaloneEnvironment::new(signals.is_serving, signals.hangups));
-    self::storage::log_capacity_message::log_capacity(config);
+    self::storage::log_capacity_message::report_log_capacity(config);
     let stop = Box::pin(async {
-        if signals.stop.await.is_err() {
+        if signals.stop_receiver.await.is_err() {
             // The signal handler is gone, so no stop request can arrive.
             pending::<()>().await;
         }
     });
     let (runtime, pacer) = new_paced_runtime(config.commit_delay())?;
-    runtime.block_on(run_on(host, config, pacer, stop))
+    runtime.block_on(run_on_host(host, config, pacer, stop))
 }
 
 /// Runs a broker on the current runtime until `stop` completes. When this future completes or is dropped, all tasks of
@@ -128,7 +128,7 @@ pub fn run(config: &Config) -> Result<(), ServeError> {
 /// # Errors
 ///
 /// Returns a [`ServeError`] if the broker cannot start or has to stop.
-pub(crate) async fn run_on(
+pub(crate) async fn run_on_host(
     host: Rc<dyn HostEnvironment>,
     config: &Config,
     pacer: Arc<IterationPacer>,
@@ -155,7 +155,7 @@ pub(crate) async fn run_on(
         if error.may_be_transient(config) && Instant::now() < retry_deadline {
             if !std::mem::replace(&mut has_logged, true) {
                 let (error, timeout_s) =
-                    (error_chain::with_causes(error), limits::STARTUP_RETRY_TIMEOUT.as_secs());
+                    (error_chain::format_error_chain(error), limits::STARTUP_RETRY_TIMEOUT.as_secs());
                 tracing::warn!(
                     error,
                     timeout_s,
@@ -175,7 +175,7 @@ pub(crate) async fn run_on(
             _ if matches!(repaired, Some(RepairableFault::Log(_))) => FaultDetection::AfterRepair,
             _ => FaultDetection::AtStartup,
         };
-        let what = error_chain::with_causes(error);
+        let what = error_chain::format_error_chain(error);
         tracing::warn!(what, "repairing this broker from its peers; it will resume serving afterwards");
         let repair_result = LocalSet::new();
         let repair_result = repair_result.run_until(async {
@@ -190,7 +190,10 @@ pub(crate) async fn run_on(
                 (repaired, retry_deadline) = (Some(fault), Instant::now() + limits::REOPEN_TIMEOUT);
             }
             Some(Err(failure)) => {
-                return Err(ServeError::RepairFailed { what, reason: error_chain::with_causes(&failure) });
+                return Err(ServeError::RepairFailed {
+                    what,
+                    reason: error_chain::format_error_chain(&failure),
+                });
             }
         }
         monitor.set_activity(monitor::READING_LOG);
@@ -199,7 +202,7 @@ pub(crate) async fn run_on(
 
 impl ServeError {
     /// Returns whether another process, perhaps a previous run of this broker, holds the directory or an address.
-    fn is_in_use(&self) -> bool {
+    fn is_resource_in_use(&self) -> bool {
         match self {
             Self::Directory(OpenDirError::InUse { .. }) => true,
             Self::Bind { source, .. } | Self::Http { source, .. } => {
@@ -212,7 +215,8 @@ impl ServeError {
     /// Returns whether startup may succeed if retried shortly: another process still holds a resource, or the
     /// certificate files have just changed and may be only partly replaced.
     fn may_be_transient(&self, config: &Config) -> bool {
-        self.is_in_use() || matches!(self, Self::Tls(_)) && tls::credentials::recently_changed(&config.tls)
+        self.is_resource_in_use()
+            || matches!(self, Self::Tls(_)) && tls::credentials::recently_changed(&config.tls)
     }
 }
 
@@ -228,7 +232,7 @@ async fn serve(
         Some(monitor) => monitor,
         none => none.insert(MonitorHandle::start(&config.data, config.http)?),
     };
-    let (broker, checkpoints) = startup::open(config, &*host, socket, pacer)?;
+    let (broker, checkpoints) = startup::open_broker(config, &*host, socket, pacer)?;
     let renewal = host.reload_signal();
     let peers = PeerConnections::start(&broker);
     let relay = relay::Relay::start(&broker, Rc::clone(&peers), monitor.relay_metrics())?;
@@ -255,7 +259,7 @@ async fn serve(
         broker.network().close(CloseCode::Stopping, b"this broker is restarting").await;
     }
     if matches!(result, Err(ServeError::Corrupt(_))) {
-        storage::repair::save_state(&broker).await;
+        storage::repair::checkpoint_halted_core(&broker).await;
     }
     result
 }

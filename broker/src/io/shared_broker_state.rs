@@ -36,7 +36,7 @@ use tokio::{
 
 use super::{
     clients::in_flight_requests::{InFlightBudget, InFlightRequests},
-    error_chain::with_causes,
+    error_chain::format_error_chain,
     iteration_pacer::IterationPacer,
     limits::{ADMIN_RESERVED_CONNECTIONS, CLOSE_TIMEOUT, TOTAL_IN_FLIGHT_BYTES_MAX},
     monitor::{event_loop_timer::LoopTimer, histogram::Histogram},
@@ -47,7 +47,7 @@ use super::{
     },
     storage::data_loss_marker,
     tls::{
-        certificate::{chain_expiry_time, common_name},
+        certificate::{chain_expiry_unix_secs, common_name},
         credentials::{Credentials, CredentialsWatch},
     },
 };
@@ -110,7 +110,7 @@ impl BrokerEndpoint {
         let mut address = self.may_open_sockets.then_some(self.local_address)?;
         address.set_port(0);
         let config = quic::endpoint_config(self.settings.mtu);
-        open_endpoint(config, quic::socket(address).ok()?).ok()
+        open_endpoint(config, quic::bind_socket(address).ok()?).ok()
     }
 
     /// Closes all connections, and waits briefly for the remote ends to be notified. Returns `false` on timeout.
@@ -125,10 +125,14 @@ impl BrokerEndpoint {
     /// Fails if the initial packet is invalid.
     pub(super) fn accept(&self, incoming: Incoming) -> Result<Connecting, ConnectionError> {
         let mut server = self.server.clone();
-        server.crypto = self.credentials().tls.server();
-        server.transport_config(match TunnelLayer::of(&incoming) {
+        server.crypto = self.credentials().tls.server_config();
+        server.transport_config(match TunnelLayer::from_incoming(&incoming) {
             Some(layer) => layer.transport_config(QuicEndpointRole::Broker, self.settings),
-            None => quic::config(QuicEndpointRole::Broker, self.settings, incoming.remote_address()),
+            None => quic::direct_transport_config(
+                QuicEndpointRole::Broker,
+                self.settings,
+                incoming.remote_address(),
+            ),
         });
         incoming.accept_with(Arc::new(server))
     }
@@ -138,7 +142,7 @@ impl BrokerEndpoint {
 pub(super) struct Broker {
     id: BrokerId,
     core: RefCell<BrokerCore>,
-    started: Instant,
+    started_at: Instant,
     boot_id: u64,
     wakeup: Rc<Notify>,
     pub(super) pacer: Arc<IterationPacer>,
@@ -149,23 +153,23 @@ pub(super) struct Broker {
     control_budget: Rc<InFlightBudget>,
     pins: RefCell<IncarnationPins>,
     network: BrokerEndpoint,
-    stopping: Cell<bool>,
-    panicked: Cell<bool>,
+    is_stopping: Cell<bool>,
+    has_panicked: Cell<bool>,
     /// Handshakes in progress.
-    pub(super) handshakes: Gauge,
+    pub(super) pending_handshakes: Gauge,
     /// Connected clients.
-    pub(super) clients: Gauge,
+    pub(super) connected_clients: Gauge,
     rejections: RefCell<RejectionLog>,
     /// The number of connections that use each client certificate, keyed by its expiry time and common name.
-    certificates: RefCell<BTreeMap<(u64, String), usize>>,
+    connections_by_certificate: RefCell<BTreeMap<(u64, String), usize>>,
 }
 
 impl Broker {
-    /// Creates a broker. `started` is time 0 of the core's clock. `boot_id` identifies this run of the process to
+    /// Creates a broker. `started_at` is time 0 of the core's clock. `boot_id` identifies this run of the process to
     /// peers.
     pub(super) fn new(
         mut core: BrokerCore,
-        started: Instant,
+        started_at: Instant,
         boot_id: u64,
         pins: IncarnationPins,
         network: BrokerEndpoint,
@@ -176,7 +180,7 @@ impl Broker {
         Rc::new(Self {
             id: core.status().id,
             core: RefCell::new(core),
-            started,
+            started_at,
             boot_id,
             wakeup: Rc::default(),
             pacer,
@@ -187,12 +191,12 @@ impl Broker {
             control_budget: InFlightBudget::new(usize::MAX, network.metrics_enabled),
             pins: RefCell::new(pins),
             network,
-            stopping: Cell::new(false),
-            panicked: Cell::new(false),
-            handshakes: Gauge::default(),
-            clients: Gauge::default(),
+            is_stopping: Cell::new(false),
+            has_panicked: Cell::new(false),
+            pending_handshakes: Gauge::default(),
+            connected_clients: Gauge::default(),
             rejections: RefCell::default(),
-            certificates: RefCell::default(),
+            connections_by_certificate: RefCell::default(),
         })
     }
 
@@ -233,17 +237,17 @@ impl Broker {
     /// Returns the current time on the core's clock.
     pub(super) fn now(&self) -> MonotonicTime {
         MonotonicTime(
-            u64::try_from(self.started.elapsed().as_micros()).expect("half a million years of uptime"),
+            u64::try_from(self.started_at.elapsed().as_micros()).expect("half a million years of uptime"),
         )
     }
 
     /// Converts a time on the core's clock to an `Instant`.
-    pub(super) fn instant(&self, time: MonotonicTime) -> Instant {
-        self.started + Duration::from_micros(time.0)
+    pub(super) fn to_instant(&self, time: MonotonicTime) -> Instant {
+        self.started_at + Duration::from_micros(time.0)
     }
 
     /// Waits until a task wakes the driver.
-    pub(super) async fn notified(&self) {
+    pub(super) async fn wait_for_wakeup(&self) {
         self.wakeup.notified().await;
     }
 
@@ -267,15 +271,19 @@ impl Broker {
         let id = registered.inspect_err(|_| {
             self.record_rejection(ConnectionRejectReason::QuotaExceeded, impersonates.unwrap_or(&name));
         })?;
-        let certificate = (chain_expiry_time(chain).unwrap_or(0), name);
-        *self.certificates.borrow_mut().entry(certificate.clone()).or_default() += 1;
-        Ok(ConnectedClient { broker: Rc::clone(self), id, certificate })
+        let certificate_expiry_and_name = (chain_expiry_unix_secs(chain).unwrap_or(0), name);
+        *self
+            .connections_by_certificate
+            .borrow_mut()
+            .entry(certificate_expiry_and_name.clone())
+            .or_default() += 1;
+        Ok(ConnectedClient { broker: Rc::clone(self), id, certificate_expiry_and_name })
     }
 
     /// Returns whether the connection limit admits one more client with this certificate.
     pub(super) fn has_connection_slot(&self, chain: &[CertificateDer<'_>]) -> bool {
-        let free =
-            (self.network.clients_max + ADMIN_RESERVED_CONNECTIONS).saturating_sub(self.clients.count());
+        let free = (self.network.clients_max + ADMIN_RESERVED_CONNECTIONS)
+            .saturating_sub(self.connected_clients.count());
         free > ADMIN_RESERVED_CONNECTIONS
             || free > 0 && self.core().is_administrator(&certificate_name(chain))
     }
@@ -294,7 +302,7 @@ impl Broker {
     pub(super) fn connection_stats(&self) -> ConnectionStats {
         let (rejections, now) = (self.rejections(), Instant::now());
         ConnectionStats {
-            clients: self.clients.count() as u64,
+            clients: self.connected_clients.count() as u64,
             clients_max: self.network.clients_max as u64,
             clients_rejected: rejections.clients(now),
             peers_rejected: rejections.peers(now),
@@ -304,7 +312,7 @@ impl Broker {
     /// Returns the certificates of connected clients, soonest expiry first, as pairs of expiry time (Unix seconds) and
     /// client name.
     pub(super) fn client_certificates(&self) -> Vec<(u64, String)> {
-        self.certificates.borrow().keys().take(REPORTED_CERTIFICATES_MAX).cloned().collect()
+        self.connections_by_certificate.borrow().keys().take(REPORTED_CERTIFICATES_MAX).cloned().collect()
     }
 
     /// Charges a request against the client's quota, before the request is decoded.
@@ -312,7 +320,7 @@ impl Broker {
     /// # Errors
     ///
     /// Returns [`Rejection::QuotaExceeded`] if the quota is exceeded.
-    pub(super) fn charge(&self, client: ClientId, bytes: usize) -> Result<(), Rejection> {
+    pub(super) fn charge_quota(&self, client: ClientId, bytes: usize) -> Result<(), Rejection> {
         self.core().charge_request(self.now(), client, bytes)
     }
 
@@ -323,8 +331,8 @@ impl Broker {
     }
 
     /// Passes a peer's message to the core.
-    pub(super) fn handle_peer(&self, peer: BrokerId, message: PeerMessage) {
-        self.core().handle_peer(self.now(), peer, message);
+    pub(super) fn handle_peer_message(&self, peer: BrokerId, message: PeerMessage) {
+        self.core().handle_peer_message(self.now(), peer, message);
         self.loop_timer.pause();
         self.wakeup.notify_one();
     }
@@ -342,7 +350,7 @@ impl Broker {
     }
 
     /// Routes a response to the stream that waits for it. Returns `false` if the stream has ended.
-    pub(super) fn dispatch_reply(&self, reply: OutgoingResponse) -> bool {
+    pub(super) fn dispatch_response(&self, reply: OutgoingResponse) -> bool {
         let RequestOrigin { stream, id, .. } = reply.caller;
         let sinks = self.sinks.borrow();
         let sink = sinks.get(&stream);
@@ -378,7 +386,7 @@ impl Broker {
     }
 
     /// Registers a response sink under a new stream ID, until the returned registration is dropped.
-    pub(super) fn register(self: &Rc<Self>, sink: ResponseSink) -> StreamRegistration {
+    pub(super) fn register_stream(self: &Rc<Self>, sink: ResponseSink) -> StreamRegistration {
         let stream = StreamId(self.next_stream_id.get());
         self.next_stream_id.set(stream.0 + 1);
         self.sinks.borrow_mut().insert(stream, sink);
@@ -388,7 +396,7 @@ impl Broker {
     /// Returns whether all queued responses are written.
     pub(super) fn all_responses_written(&self) -> bool {
         self.sinks.borrow().values().all(|sink| match sink {
-            ResponseSink::Requests(_, exchange) => exchange.is_written(),
+            ResponseSink::Requests(_, exchange) => exchange.all_responses_written(),
             ResponseSink::Subscription(_) => true,
         })
     }
@@ -405,21 +413,21 @@ impl Broker {
     }
 
     /// Returns the handshake message that this broker sends to clients.
-    pub(super) fn hello(&self) -> ServerHello {
-        self.core().hello()
+    pub(super) fn server_hello(&self) -> ServerHello {
+        self.core().server_hello()
     }
 
     /// Returns this broker's address in the cluster membership.
     pub(super) fn advertised_address(&self) -> Option<Address> {
-        let ServerHello { broker, members, .. } = self.hello();
+        let ServerHello { broker, members, .. } = self.server_hello();
         members.iter().find(|member| member.id == broker)?.address.parse().ok()
     }
 
     /// Writes the do-not-start marker, so that no broker runs on this data directory again.
     pub(super) fn mark_do_not_start(&self, reason: &str) {
-        if let Err(error) = data_loss_marker::set(self.pins.borrow().disk(), reason) {
+        if let Err(error) = data_loss_marker::write_marker(self.pins.borrow().disk(), reason) {
             tracing::error!(
-                error = with_causes(&error),
+                error = format_error_chain(&error),
                 "cannot write the do-not-start marker; do not start this broker again"
             );
         }
@@ -447,17 +455,17 @@ impl Broker {
 
     /// Returns whether this broker is shutting down, and therefore rejects new connections.
     pub(super) fn is_stopping(&self) -> bool {
-        self.stopping.get()
+        self.is_stopping.get()
     }
 
     /// Rejects all new connections from now on.
     pub(super) fn stop_accepting(&self) {
-        self.stopping.set(true);
+        self.is_stopping.set(true);
     }
 
     /// Returns whether a task has panicked.
     pub(super) fn has_panicked(&self) -> bool {
-        self.panicked.get()
+        self.has_panicked.get()
     }
 }
 
@@ -467,7 +475,7 @@ impl LocalPeer for Broker {
     }
 
     fn check_pin(&self, peer: BrokerId, incarnation: Incarnation) -> Result<(), IncarnationPinError> {
-        self.pins.borrow_mut().check(peer, incarnation)
+        self.pins.borrow_mut().check_or_pin(peer, incarnation)
     }
 
     fn raft_state_report(&self) -> Option<RaftStateReport> {
@@ -494,13 +502,13 @@ impl fmt::Debug for Broker {
 pub(super) struct ConnectedClient {
     broker: Rc<Broker>,
     pub(super) id: ClientId,
-    certificate: (u64, String),
+    certificate_expiry_and_name: (u64, String),
 }
 
 impl Drop for ConnectedClient {
     fn drop(&mut self) {
-        let mut certificates = self.broker.certificates.borrow_mut();
-        if let Some(count) = certificates.get_mut(&self.certificate) {
+        let mut certificates = self.broker.connections_by_certificate.borrow_mut();
+        if let Some(count) = certificates.get_mut(&self.certificate_expiry_and_name) {
             *count -= 1;
         }
         certificates.retain(|_, count| *count > 0);
@@ -553,7 +561,7 @@ impl Gauge {
         self.0.get()
     }
 
-    pub(super) fn enter(&self) -> GaugeGuard {
+    pub(super) fn increment_scoped(&self) -> GaugeGuard {
         self.0.set(self.0.get() + 1);
         GaugeGuard(self.clone())
     }
@@ -572,7 +580,7 @@ struct PanicGuard(Rc<Broker>);
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.panicked.set(true);
+            self.0.has_panicked.set(true);
             self.0.wakeup.notify_one();
         }
     }

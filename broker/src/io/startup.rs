@@ -19,7 +19,7 @@ use sequor_transport::{
 };
 use sequor_wal::{
     BrokerIdentity, CorruptionDetails, Disk, Index, OpenError, RecoveredLog, RecoveredVote, RepairPlan,
-    disk::mmap::MmapDisk, has_log, log_start, mark_end_lost, snapshot_install,
+    disk::mmap::MmapDisk, has_log, log_start, mark_log_end_lost, snapshot_install,
 };
 use tokio::sync::watch;
 
@@ -68,7 +68,7 @@ pub(super) struct StartupResources {
 ///
 /// Returns a [`ServeError`] if the directory, the certificates or the address are unusable. Nothing except the
 /// incarnation has then been written to the directory.
-pub(super) fn prepare(
+pub(super) fn acquire_resources(
     config: &Config,
     host: &dyn HostEnvironment,
     bound: &BoundSocket,
@@ -79,19 +79,20 @@ pub(super) fn prepare(
         tracing::info!("finished installing the checkpoint and the log received from another broker");
     }
     let mut identity = BrokerIdentity::load(&*disk).map_err(|error| unusable(error.into()))?;
-    if let Some(reason) = data_loss_marker::get(&*disk).map_err(|error| unusable(error.into()))? {
+    if let Some(reason) = data_loss_marker::read_marker(&*disk).map_err(|error| unusable(error.into()))? {
         return Err(unusable(DataDirError::MarkedDoNotStart { reason }));
     }
     let start = checkpoints::load_newest(&*disk);
     let own = BrokerId(identity.broker);
-    if start.as_ref().is_ok_and(|newest| newest.start.state().members().has_left(own)) {
+    if start.as_ref().is_ok_and(|newest| newest.startup_state.state().members().has_left(own)) {
         return Err(ServeError::Halted { reason: HaltReason::Removed.to_string() });
     }
     let credentials = CredentialSource::new(config, ClusterId(identity.cluster), own).load()?;
     let mut endpoint_config = quic::endpoint_config(config.mtu);
-    stateless_reset::configure(&mut endpoint_config, &*disk).map_err(|error| unusable(error.into()))?;
+    stateless_reset::configure_reset_key(&mut endpoint_config, &*disk)
+        .map_err(|error| unusable(error.into()))?;
     if identity.incarnation.is_none() {
-        let incarnation = random()?;
+        let incarnation = random_bytes()?;
         identity.set_incarnation(&*disk, incarnation).map_err(|error| unusable(error.into()))?;
     }
     let pins = IncarnationPins::load(Arc::clone(&disk)).map_err(|error| unusable(error.into()))?;
@@ -110,70 +111,91 @@ pub(super) fn prepare(
 ///
 /// Returns a [`ServeError`] if the directory, the log, the certificates or the address are unusable. The directory is
 /// unchanged, apart from crash recovery.
-pub(super) fn open(
+pub(super) fn open_broker(
     config: &Config,
     host: &dyn HostEnvironment,
     bound: &BoundSocket,
     pacer: Arc<IterationPacer>,
 ) -> Result<(Rc<Broker>, CheckpointSchedule), ServeError> {
-    let StartupResources { disk, identity, checkpoint: start, pins, credentials, endpoint_config, socket } =
-        prepare(config, host, bound)?;
+    let StartupResources {
+        disk,
+        identity,
+        checkpoint: startup_state,
+        pins,
+        credentials,
+        endpoint_config,
+        socket,
+    } = acquire_resources(config, host, bound)?;
     let unusable = |source| ServeError::Data { dir: config.data.clone(), source };
     let failed = |error| unusable(OpenError::Sync(error).into());
     if snapshot_install::is_log_discarded(&*disk).map_err(failed)? {
         return Err(unusable(DataDirError::LogDiscarded));
     }
-    snapshot_install::discard(&disk).map_err(failed)?;
-    let LoadedCheckpoint { start, bytes, has_corrupt } = start.map_err(unusable)?;
+    snapshot_install::discard_staged_files(&disk).map_err(failed)?;
+    let LoadedCheckpoint { startup_state, bytes, has_corrupt_checkpoint } =
+        startup_state.map_err(unusable)?;
     let missing_segment =
-        RepairPlan::segment_before(&*disk).map_err(|error| unusable(DataDirError::List(error)))?;
+        RepairPlan::segment_before_first(&*disk).map_err(|error| unusable(DataDirError::List(error)))?;
     let every = config.checkpoint_entries;
     let schedule = CheckpointSchedule {
         disk: Arc::clone(&disk),
         interval_entries: every,
         bytes_max: config.checkpoint_bytes_max,
-        newest_index: start.index(),
-        newest_bytes: bytes,
+        newest_index: startup_state.last_index(),
+        newest_checkpoint_bytes: bytes,
         has_size_limit: config.keep_bytes.is_some(),
-        has_corrupt,
+        has_corrupt_checkpoint,
     };
     if pins.peers().next().is_some()
         && !has_log(&*disk).map_err(|error| unusable(DataDirError::List(error)))?
     {
         // Record that the end of the log is lost. A broker without a vote and a log looks new, but this one has
         // connected to peers before, so it once had both.
-        mark_end_lost(&*disk).map_err(|error| unusable(OpenError::from(error).into()))?;
+        mark_log_end_lost(&*disk).map_err(|error| unusable(OpenError::from(error).into()))?;
     }
     let starts_after_checkpoint = || match log_start(&*disk) {
-        Ok(Some(before)) => before.index > start.index(),
-        Ok(None) | Err(_) => start.index() == 0 && missing_segment.is_some(),
+        Ok(Some(before)) => before.index > startup_state.last_index(),
+        Ok(None) | Err(_) => startup_state.last_index() == 0 && missing_segment.is_some(),
     };
-    let opened = open_log(config, Arc::clone(&disk), &identity, &start).map_err(|error| match error {
-        DataDirError::Log(OpenError::Corrupt(_)) if starts_after_checkpoint() => {
-            DataDirError::NoUsableCheckpoint("the log starts after the newest readable checkpoint".into())
-        }
-        error => error,
-    });
-    let RecoveredLog { log, commit, vote } = opened.map_err(unusable)?;
-    if !start.matches_log(&log) {
-        return Err(unusable(DataDirError::CheckpointMismatch { index: start.index() }));
+    let opened =
+        open_log(config, Arc::clone(&disk), &identity, &startup_state).map_err(|error| match error {
+            DataDirError::Log(OpenError::Corrupt(_)) if starts_after_checkpoint() => {
+                DataDirError::NoUsableCheckpoint("the log starts after the newest readable checkpoint".into())
+            }
+            error => error,
+        });
+    let RecoveredLog { log, commit_index, vote } = opened.map_err(unusable)?;
+    if !startup_state.matches_log(&log) {
+        return Err(unusable(DataDirError::CheckpointMismatch { index: startup_state.last_index() }));
     }
-    if let Some(file) = missing_segment.filter(|_| log.first_index() > start.log_start_upper_bound()) {
+    if let Some(file) = missing_segment.filter(|_| log.first_index() > startup_state.log_start_upper_bound())
+    {
         // The missing segment can be repaired only if the segment table records the entry that precedes it.
-        return Err(unusable(match start.segments().and_then(|table| table.position_before(&file)) {
-            Some(_) => OpenError::Corrupt(missing_segments_error(file, start.log_start_upper_bound())).into(),
-            None => DataDirError::NoUsableCheckpoint(
-                "the log starts after the first entry that the checkpoint needs".into(),
-            ),
-        }));
+        return Err(unusable(
+            match startup_state.segments().and_then(|table| table.entry_before_segment(&file)) {
+                Some(_) => {
+                    OpenError::Corrupt(missing_segments_error(file, startup_state.log_start_upper_bound()))
+                        .into()
+                }
+                None => DataDirError::NoUsableCheckpoint(
+                    "the log starts after the first entry that the checkpoint needs".into(),
+                ),
+            },
+        ));
     }
-    let core = BrokerCore::new(settings(config, &identity)?, start, log, commit, MonotonicTime(0));
+    let core = BrokerCore::new(
+        core_settings(config, &identity)?,
+        startup_state,
+        log,
+        commit_index,
+        MonotonicTime(0),
+    );
     if let RecoveredVote::Corrupt(damage) = vote {
         let (broker, lost_vote) = (BrokerId(identity.broker), core.into_vote_recovery().into());
         return Err(unusable(DataDirError::VoteCorrupt { broker, damage, lost_vote }));
     }
-    let network = network(config, host, socket, endpoint_config, credentials)?;
-    let boot_id = u64::from_le_bytes(random()?);
+    let network = create_endpoint(config, host, socket, endpoint_config, credentials)?;
+    let boot_id = u64::from_le_bytes(random_bytes()?);
     Ok((Broker::new(core, Instant::now(), boot_id, pins, network, pacer), schedule))
 }
 
@@ -202,7 +224,7 @@ fn open_log(
             );
         }
     };
-    let (known, state) = (start.segments(), start.position());
+    let (known, state) = (start.segments(), start.last_entry());
     Ok(sequor_wal::open_with_table(known, state, disk, identity, settings, log_progress)?)
 }
 
@@ -212,11 +234,11 @@ pub(super) fn log_settings(config: &Config, disk: &dyn Disk) -> sequor_wal::LogS
     sequor_wal::LogSettings { segment_bytes, alignment, ..Default::default() }
 }
 
-fn settings(config: &Config, identity: &BrokerIdentity) -> Result<CoreSettings, ServeError> {
+fn core_settings(config: &Config, identity: &BrokerIdentity) -> Result<CoreSettings, ServeError> {
     let incarnation =
         identity.incarnation.expect("the incarnation is generated and fsynced before the log is opened");
     let ticks = |ms: u64| u32::try_from(ms / config.tick_ms).expect("the configuration bounds it");
-    let seed = u64::from_le_bytes(random()?);
+    let seed = u64::from_le_bytes(random_bytes()?);
     Ok(CoreSettings {
         cluster: ClusterId(identity.cluster),
         timeline: Timeline(identity.timeline),
@@ -229,14 +251,14 @@ fn settings(config: &Config, identity: &BrokerIdentity) -> Result<CoreSettings, 
         },
         feature_level: sequor_state::entry_effects::FEATURE_LEVEL,
         retention: RetentionPolicy {
-            bytes: config.keep_bytes,
+            keep_bytes: config.keep_bytes,
             age_ms: config.keep_hours.map(|hours| hours * 3_600_000),
         },
         seed,
     })
 }
 
-pub(super) fn network(
+pub(super) fn create_endpoint(
     config: &Config,
     host: &dyn HostEnvironment,
     socket: Arc<dyn AsyncUdpSocket>,
@@ -244,7 +266,7 @@ pub(super) fn network(
     credentials: Credentials,
 ) -> Result<BrokerEndpoint, ServeError> {
     let bound = |source| ServeError::Bind { address: config.listen.clone(), source };
-    let mut server = ServerConfig::with_crypto(credentials.tls.server());
+    let mut server = ServerConfig::with_crypto(credentials.tls.server_config());
     server.max_incoming(INCOMING_MAX).incoming_buffer_size_total(INCOMING_BYTES_MAX);
     let socket = Arc::new(CountedSocket::new(socket));
     let buffered = with_small_buffer(&endpoint_config, Arc::clone(&socket) as Arc<dyn AsyncUdpSocket>);
@@ -268,7 +290,7 @@ pub(super) fn network(
 }
 
 /// Returns cryptographically secure random bytes from the operating system.
-pub(super) fn random<const N: usize>() -> Result<[u8; N], ServeError> {
+pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N], ServeError> {
     let mut bytes = [0; N];
     crypto::random().fill(&mut bytes).map_err(|_| ServeError::NoRandomness)?;
     Ok(bytes)

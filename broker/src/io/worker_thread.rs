@@ -25,7 +25,7 @@ use sequor_wal::{PreallocateResult, PreallocateTask, SyncError, WriteCompletion,
 use tokio::sync::mpsc as async_mpsc;
 
 use super::{
-    error_chain::with_causes,
+    error_chain::format_error_chain,
     host_environment::DiskFailurePolicy,
     limits::{THREAD_JOIN_POLL_INTERVAL, THREAD_JOIN_TIMEOUT},
 };
@@ -180,7 +180,7 @@ impl BlockingTask for BackupReadTask {
 fn log_disk_failure(worker: &str, error: &SyncError) {
     tracing::error!(
         worker,
-        error = with_causes(error),
+        error = format_error_chain(error),
         "the disk failed; this broker stops immediately, and pending writes are not acknowledged: fix the cause (the \
          disk, its free space, or the open file limit) before restarting it"
     );

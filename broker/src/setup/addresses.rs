@@ -73,13 +73,13 @@ pub enum AddressError {
 ///
 /// Returns an [`AddressError`] if an address is not unicast, is link-local without an interface, is given twice or has
 /// no usable port, or if the number of addresses is neither 1 nor `brokers`.
-pub fn addresses(listen: &[Address], brokers: u64) -> Result<Vec<Address>, AddressError> {
+pub fn broker_addresses(listen: &[Address], brokers: u64) -> Result<Vec<Address>, AddressError> {
     let is_not_unicast =
-        |address: &&Address| address.ip().is_some_and(|ip| !is_unicast(ip.ip().to_canonical()));
+        |address: &&Address| address.as_socket_addr().is_some_and(|ip| !is_unicast(ip.ip().to_canonical()));
     if let Some(address) = listen.iter().find(is_not_unicast) {
         return Err(AddressError::NotUnicast { address: address.clone() });
     }
-    let lacks_interface = |address: &&Address| match address.ip() {
+    let lacks_interface = |address: &&Address| match address.as_socket_addr() {
         Some(SocketAddr::V6(ip)) => ip.ip().is_unicast_link_local() && ip.scope_id() == 0,
         _ => false,
     };
@@ -88,7 +88,7 @@ pub fn addresses(listen: &[Address], brokers: u64) -> Result<Vec<Address>, Addre
     }
     let addresses = address_per_broker(listen, brokers)?;
     let mut seen = HashSet::new();
-    match addresses.iter().find(|address| !seen.insert(canonical(address))) {
+    match addresses.iter().find(|address| !seen.insert(canonicalize(address))) {
         Some(address) => Err(AddressError::Duplicate { address: address.clone() }),
         None => Ok(addresses),
     }
@@ -100,7 +100,7 @@ fn is_unicast(ip: IpAddr) -> bool {
 }
 
 /// Converts different spellings of an address to the same form.
-fn canonical(address: &Address) -> Address {
+fn canonicalize(address: &Address) -> Address {
     match address {
         Address::Ip(ip) => address::canonical(*ip).into(),
         Address::Name(name, port) => Address::Name(name.to_ascii_lowercase(), *port),
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     fn addresses_of(list: &str, brokers: u64) -> Result<Vec<Address>, AddressError> {
-        addresses(&parse(list), brokers)
+        broker_addresses(&parse(list), brokers)
     }
 
     fn parse(list: &str) -> Vec<Address> {

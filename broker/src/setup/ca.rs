@@ -68,19 +68,19 @@ pub(crate) struct IssuedCertificate {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CertificateValidity {
     /// The lifetime of broker certificates.
-    pub brokers: Option<u32>,
+    pub broker_days: Option<u32>,
     /// The lifetime of client certificates.
-    pub clients: Option<u32>,
+    pub client_days: Option<u32>,
 }
 
 impl CertificateAuthority {
     /// Generates the CA that signs brokers.
-    pub(crate) fn peers(cluster: ClusterId) -> Result<Self, rcgen::Error> {
+    pub(crate) fn generate_peer_ca(cluster: ClusterId) -> Result<Self, rcgen::Error> {
         Self::new(cluster, CaKind::Peers)
     }
 
     /// Generates the CA that signs clients.
-    pub(crate) fn clients(cluster: ClusterId) -> Result<Self, rcgen::Error> {
+    pub(crate) fn generate_client_ca(cluster: ClusterId) -> Result<Self, rcgen::Error> {
         Self::new(cluster, CaKind::Clients)
     }
 
@@ -109,7 +109,7 @@ impl CertificateAuthority {
 
     /// Issues a certificate for a broker of another cluster, as a CA shared by two clusters would.
     #[cfg(test)]
-    pub(crate) fn certify_broker_of(
+    pub(crate) fn certify_broker_of_cluster(
         &self,
         cluster: ClusterId,
         id: BrokerId,
@@ -236,7 +236,7 @@ impl IssuedCertificate {
 
     /// Returns the fingerprint of the certificate.
     pub(crate) fn fingerprint(&self) -> CertFingerprint {
-        CertFingerprint::of(self.certificate.der())
+        CertFingerprint::from_certificate(self.certificate.der())
     }
 }
 

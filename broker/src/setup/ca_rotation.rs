@@ -24,7 +24,7 @@ use webpki::anchor_from_trusted_cert;
 use super::{
     CertificateValidity, ClusterDir, FileReadAccess, SetupError,
     ca::{CaKind, CertificateAuthority},
-    certificates::replace,
+    certificates::replace_file,
 };
 use crate::io::TlsError;
 
@@ -55,7 +55,7 @@ impl ClusterDir {
     /// # Errors
     ///
     /// Returns [`SetupError::Read`] or [`SetupError::InvalidCaFile`] if a CA file cannot be read or parsed.
-    pub fn next_round(&self, kind: CaKind) -> Result<CaRotationPhase, SetupError> {
+    pub fn next_rotation_phase(&self, kind: CaKind) -> Result<CaRotationPhase, SetupError> {
         let new = self.ca_path(kind, "new.pem");
         if !new.exists() {
             return Ok(CaRotationPhase::Trust);
@@ -76,18 +76,22 @@ impl ClusterDir {
     ///
     /// Returns [`SetupError::WrongRound`] if another round must come first, [`SetupError::NoRotation`] if there is no
     /// rotation to finish, and another variant if reading, signing or writing fails.
-    pub fn rotate(
+    pub fn rotate_ca(
         &self,
         kind: CaKind,
         round: CaRotationPhase,
         validity: CertificateValidity,
     ) -> Result<Vec<String>, SetupError> {
         let _lock = self.lock()?;
-        let next = self.next_round(kind)?;
+        let next = self.next_rotation_phase(kind)?;
         match (round, next) {
-            (CaRotationPhase::Trust, CaRotationPhase::Trust) => self.trust_both(kind).map(|()| Vec::new()),
-            (CaRotationPhase::Renew, CaRotationPhase::Renew) => self.renew_all(kind, validity),
-            (CaRotationPhase::Finish, CaRotationPhase::Finish) => self.trust_new(kind).map(|()| Vec::new()),
+            (CaRotationPhase::Trust, CaRotationPhase::Trust) => {
+                self.trust_both_cas(kind).map(|()| Vec::new())
+            }
+            (CaRotationPhase::Renew, CaRotationPhase::Renew) => self.renew_all_certificates(kind, validity),
+            (CaRotationPhase::Finish, CaRotationPhase::Finish) => {
+                self.trust_only_new_ca(kind).map(|()| Vec::new())
+            }
             // The round is already complete.
             (CaRotationPhase::Trust, CaRotationPhase::Renew)
             | (CaRotationPhase::Renew, CaRotationPhase::Finish) => Ok(Vec::new()),
@@ -98,7 +102,7 @@ impl ClusterDir {
         }
     }
 
-    fn trust_both(&self, kind: CaKind) -> Result<(), SetupError> {
+    fn trust_both_cas(&self, kind: CaKind) -> Result<(), SetupError> {
         let (new_pem, new_key) = (self.ca_path(kind, "new.pem"), self.ca_path(kind, "new.key"));
         let new = match fs::read_to_string(&new_key) {
             Ok(pem) => CertificateAuthority::from_key_pem(self.cluster(), kind, &pem)?,
@@ -107,15 +111,19 @@ impl ClusterDir {
             }
             Err(source) => return Err(SetupError::Read { path: new_key, source }),
         };
-        replace(&new_key, &new.key_pem(), FileReadAccess::Owner)?;
-        replace(&new_pem, &new.certificate_pem(), FileReadAccess::Everybody)?;
+        replace_file(&new_key, &new.key_pem(), FileReadAccess::Owner)?;
+        replace_file(&new_pem, &new.certificate_pem(), FileReadAccess::Everybody)?;
         let both = self.ca_path(kind, "pem");
         let text = read_certificates(&both)?.into_iter().map(|old| old.pem).collect::<String>()
             + &new.certificate_pem();
-        replace(&both, &text, FileReadAccess::Everybody)
+        replace_file(&both, &text, FileReadAccess::Everybody)
     }
 
-    fn renew_all(&self, kind: CaKind, validity: CertificateValidity) -> Result<Vec<String>, SetupError> {
+    fn renew_all_certificates(
+        &self,
+        kind: CaKind,
+        validity: CertificateValidity,
+    ) -> Result<Vec<String>, SetupError> {
         let (new_key, key) = (self.ca_path(kind, "new.key"), self.ca_path(kind, "key"));
         let names = self.names_signed_by(kind)?;
         self.certify_all(&names, validity, &new_key)?;
@@ -123,15 +131,15 @@ impl ClusterDir {
         Ok(names)
     }
 
-    fn trust_new(&self, kind: CaKind) -> Result<(), SetupError> {
+    fn trust_only_new_ca(&self, kind: CaKind) -> Result<(), SetupError> {
         let (new_pem, both) = (self.ca_path(kind, "new.pem"), self.ca_path(kind, "pem"));
         let new = read_certificate(&new_pem)?;
         // Keep the new CA, and any CA with a different subject name: that one was added by hand, and is not part of
         // this rotation.
         let kept = read_certificates(&both)?
             .into_iter()
-            .filter(|found| found.der == new.der || found.name() != new.name());
-        replace(&both, &kept.map(|kept| kept.pem).collect::<String>(), FileReadAccess::Everybody)?;
+            .filter(|found| found.der == new.der || found.subject_name() != new.subject_name());
+        replace_file(&both, &kept.map(|kept| kept.pem).collect::<String>(), FileReadAccess::Everybody)?;
         fs::remove_file(&new_pem).map_err(|source| SetupError::Write { path: new_pem, source })
     }
 
@@ -155,7 +163,7 @@ impl CaRotationPhase {
 
 impl CaCertificate {
     /// Returns the subject name, which is the same for the old and the new CA.
-    fn name(&self) -> Option<Vec<u8>> {
+    fn subject_name(&self) -> Option<Vec<u8>> {
         anchor_from_trusted_cert(&self.der).ok().map(|anchor| anchor.subject.to_vec())
     }
 }
@@ -198,7 +206,7 @@ mod tests {
     }
 
     /// Returns the number of trusted CAs, and whether one of them signed the broker's current certificate.
-    fn trust(cluster_dir: &ClusterDir) -> (usize, bool) {
+    fn ca_trust_state(cluster_dir: &ClusterDir) -> (usize, bool) {
         let leaf = read_certificate(&cluster_dir.path().join("broker-1.pem")).unwrap().der;
         let is_trusted = tls::check_signature(&cluster_dir.ca_path(KIND, "pem"), &leaf).is_ok();
         (read_certificates(&cluster_dir.ca_path(KIND, "pem")).unwrap().len(), is_trusted)
@@ -212,24 +220,27 @@ mod tests {
         for (round, ca_count) in
             [(CaRotationPhase::Trust, 2), (CaRotationPhase::Renew, 2), (CaRotationPhase::Finish, 1)]
         {
-            assert_eq!(cluster_dir.next_round(KIND).unwrap(), round);
-            let renewed = cluster_dir.rotate(KIND, round, CertificateValidity::default()).unwrap();
+            assert_eq!(cluster_dir.next_rotation_phase(KIND).unwrap(), round);
+            let renewed = cluster_dir.rotate_ca(KIND, round, CertificateValidity::default()).unwrap();
             assert_eq!(renewed.is_empty(), round != CaRotationPhase::Renew, "{renewed:?}");
-            assert_eq!(trust(&cluster_dir), (ca_count, true), "after {round:?}");
+            assert_eq!(ca_trust_state(&cluster_dir), (ca_count, true), "after {round:?}");
             // Repeating the round changes nothing.
             let files =
                 || ["ca-peers.pem", "ca-peers.key", "broker-1.pem"].map(|name| cluster_dir.path().join(name));
             let before = files().map(|path| fs::read(path).unwrap());
             if round != CaRotationPhase::Finish {
-                assert_eq!(cluster_dir.rotate(KIND, round, CertificateValidity::default()).unwrap(), [""; 0]);
+                assert_eq!(
+                    cluster_dir.rotate_ca(KIND, round, CertificateValidity::default()).unwrap(),
+                    [""; 0]
+                );
             }
             assert_eq!(files().map(|path| fs::read(path).unwrap()), before);
         }
         assert!(tls::check_signature(&cluster_dir.ca_path(KIND, "pem"), &old).is_err());
-        cluster_dir.renew(&[], CertificateValidity::default()).unwrap();
-        assert_eq!(trust(&cluster_dir), (1, true));
-        cluster_dir.rotate(KIND, CaRotationPhase::Trust, CertificateValidity::default()).unwrap();
-        assert_eq!(trust(&cluster_dir), (2, true), "the CA can be rotated again");
+        cluster_dir.renew_certificates(&[], CertificateValidity::default()).unwrap();
+        assert_eq!(ca_trust_state(&cluster_dir), (1, true));
+        cluster_dir.rotate_ca(KIND, CaRotationPhase::Trust, CertificateValidity::default()).unwrap();
+        assert_eq!(ca_trust_state(&cluster_dir), (2, true), "the CA can be rotated again");
     }
 
     #[test]
@@ -238,20 +249,20 @@ mod tests {
         let cluster_dir = cluster(&dir);
         let out_of_turn = |round| {
             matches!(
-                cluster_dir.rotate(KIND, round, CertificateValidity::default()),
+                cluster_dir.rotate_ca(KIND, round, CertificateValidity::default()),
                 Err(SetupError::WrongRound { .. })
             )
         };
         assert!(out_of_turn(CaRotationPhase::Renew));
         let nothing =
-            cluster_dir.rotate(KIND, CaRotationPhase::Finish, CertificateValidity::default()).unwrap_err();
+            cluster_dir.rotate_ca(KIND, CaRotationPhase::Finish, CertificateValidity::default()).unwrap_err();
         assert!(
             matches!(nothing, SetupError::NoRotation { .. }),
             "finishing without a rotation must not suggest that the old CA is revoked"
         );
-        cluster_dir.rotate(KIND, CaRotationPhase::Trust, CertificateValidity::default()).unwrap();
+        cluster_dir.rotate_ca(KIND, CaRotationPhase::Trust, CertificateValidity::default()).unwrap();
         assert!(out_of_turn(CaRotationPhase::Finish));
-        cluster_dir.rotate(KIND, CaRotationPhase::Renew, CertificateValidity::default()).unwrap();
+        cluster_dir.rotate_ca(KIND, CaRotationPhase::Renew, CertificateValidity::default()).unwrap();
         assert!(out_of_turn(CaRotationPhase::Trust));
     }
 
@@ -263,9 +274,9 @@ mod tests {
         let company = CertificateAuthority::new(sequor_protocol::ClusterId([9; 16]), KIND).unwrap();
         fs::write(&path, fs::read_to_string(&path).unwrap() + &company.certificate_pem()).unwrap();
         for round in [CaRotationPhase::Trust, CaRotationPhase::Renew, CaRotationPhase::Finish] {
-            cluster_dir.rotate(KIND, round, CertificateValidity::default()).unwrap();
+            cluster_dir.rotate_ca(KIND, round, CertificateValidity::default()).unwrap();
         }
-        assert_eq!(trust(&cluster_dir), (2, true));
+        assert_eq!(ca_trust_state(&cluster_dir), (2, true));
         let company = company.certificate();
         assert!(read_certificates(&path).unwrap().iter().any(|found| found.der == company));
     }

@@ -16,7 +16,7 @@ use sequor_protocol::{ADMINISTRATOR, BrokerId};
 use super::{
     CLIENT, ClusterDir, FileReadAccess, SetupError,
     ca::{CaKind, CertificateAuthority, CertificateValidity, IssuedCertificate},
-    config_templates, write, write_certificate_and_key,
+    config_templates, write_certificate_and_key, write_new_file,
 };
 use crate::io::tls;
 
@@ -40,7 +40,11 @@ impl ClusterDir {
     /// key cannot be read, [`SetupError::CaKeyMismatch`] if it does not match the CA, and [`SetupError::Write`] if a
     /// file cannot be written. No broker's file is replaced until all broker certificates are issued; the same holds
     /// for clients.
-    pub fn renew(&self, names: &[String], validity: CertificateValidity) -> Result<Vec<String>, SetupError> {
+    pub fn renew_certificates(
+        &self,
+        names: &[String],
+        validity: CertificateValidity,
+    ) -> Result<Vec<String>, SetupError> {
         let _lock = self.lock()?;
         let known = self.certificate_names()?;
         if let Some(name) = names.iter().find(|name| !known.contains(name)) {
@@ -63,7 +67,7 @@ impl ClusterDir {
     /// Takes an exclusive lock for changing certificates. Without it, two concurrent processes could leave a private
     /// key from one next to a certificate from the other.
     pub(super) fn lock(&self) -> Result<File, SetupError> {
-        let path = self.context();
+        let path = self.context_path();
         let locked = File::options().write(true).open(&path).and_then(|file| file.lock().map(|()| file));
         locked.map_err(|source| SetupError::Write { path, source })
     }
@@ -84,7 +88,7 @@ impl ClusterDir {
                 (path("pem"), certified.certificate_pem(), FileReadAccess::Everybody),
             ]
         });
-        replace_all(&files.collect::<Vec<_>>())
+        replace_files(&files.collect::<Vec<_>>())
     }
 
     /// Creates the key, the certificate and the context file for a new client. Returns the path of the context file.
@@ -113,9 +117,9 @@ impl ClusterDir {
         let certified = self.certify(name, validity, &self.ca_path(CaKind::Clients, "key"))?;
         let roll_back = || [&pem, &key, &pending].into_iter().try_for_each(|path| remove(path));
         roll_back()?;
-        let result = write(
+        let result = write_new_file(
             &pending,
-            &config_templates::context(self.cluster(), self.brokers(), name),
+            &config_templates::context_toml(self.cluster(), self.brokers(), name),
             FileReadAccess::Everybody,
         )
         .and_then(|()| sync_parent_dir(&pending))
@@ -152,7 +156,7 @@ impl ClusterDir {
 
     /// Issues a key and a certificate for a broker.
     pub(super) fn certify_broker(&self, id: BrokerId) -> Result<IssuedCertificate, SetupError> {
-        self.sign(
+        self.sign_certificate(
             CertificateSubject::Broker(id),
             CertificateValidity::default(),
             &self.ca_path(CaKind::Peers, "key"),
@@ -174,7 +178,7 @@ impl ClusterDir {
         let broker =
             self.brokers().iter().map(|(id, _)| *id).find(|id| name == format!("{BROKER_FILE_PREFIX}{id}"));
         let client = if name == CLIENT { ADMINISTRATOR } else { name };
-        self.sign(
+        self.sign_certificate(
             broker.map_or(CertificateSubject::Client(client), CertificateSubject::Broker),
             validity,
             key,
@@ -182,7 +186,7 @@ impl ClusterDir {
     }
 
     /// Issues a key and a certificate, signed with the CA key at `key`.
-    fn sign(
+    fn sign_certificate(
         &self,
         subject: CertificateSubject<'_>,
         validity: CertificateValidity,
@@ -194,8 +198,8 @@ impl ClusterDir {
             .map_err(|source| SetupError::MissingCaKey { path: key.to_path_buf(), source })?;
         let ca = CertificateAuthority::from_key_pem(self.cluster(), kind, &pem)?;
         let certified = match subject {
-            CertificateSubject::Broker(id) => ca.certify_broker(id, validity.brokers)?,
-            CertificateSubject::Client(name) => ca.certify_client(name, validity.clients)?,
+            CertificateSubject::Broker(id) => ca.certify_broker(id, validity.broker_days)?,
+            CertificateSubject::Client(name) => ca.certify_client(name, validity.client_days)?,
         };
         tls::check_signature(&self.ca_path(kind, "pem"), certified.certificate.der())
             .map_err(|source| SetupError::CaKeyMismatch { path: key.to_path_buf(), source })?;
@@ -204,18 +208,18 @@ impl ClusterDir {
 }
 
 /// Replaces a file atomically, and keeps its owner.
-pub(super) fn replace(path: &Path, content: &str, readers: FileReadAccess) -> Result<(), SetupError> {
-    replace_all(&[(path.to_path_buf(), content.to_owned(), readers)])
+pub(super) fn replace_file(path: &Path, content: &str, readers: FileReadAccess) -> Result<(), SetupError> {
+    replace_files(&[(path.to_path_buf(), content.to_owned(), readers)])
 }
 
 /// Replaces several files. All are written before the first one is renamed, so a full disk changes none.
-fn replace_all(files: &[(PathBuf, String, FileReadAccess)]) -> Result<(), SetupError> {
+fn replace_files(files: &[(PathBuf, String, FileReadAccess)]) -> Result<(), SetupError> {
     let written = files.iter().try_for_each(|(path, content, readers)| {
         let new = temp_path(path);
         // Remove the temporary file that an earlier crash may have left behind.
         remove(&new)?;
-        write(&new, content, *readers)?;
-        keep_owner(path, &new).map_err(write_error(path))
+        write_new_file(&new, content, *readers)?;
+        copy_owner_and_mode(path, &new).map_err(write_error(path))
     });
     if written.is_err() {
         // Ignore cleanup errors: the next call deletes any leftover files.
@@ -254,7 +258,7 @@ fn sync_parent_dir(path: &Path) -> Result<(), SetupError> {
 
 /// Gives the new file the owner and the permissions of the old one, so that a broker can still read files that root has
 /// renewed.
-fn keep_owner(old: &Path, new: &Path) -> io::Result<()> {
+fn copy_owner_and_mode(old: &Path, new: &Path) -> io::Result<()> {
     let (before, now) = match fs::metadata(old) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         before => (before?, fs::metadata(new)?),
@@ -278,8 +282,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let address = "127.0.0.1:7400".parse::<std::net::SocketAddr>().unwrap();
         let cluster_dir = ClusterDir::create(&dir.path().join("new"), &[address]).unwrap();
-        let renew =
-            || (0..8).for_each(|_| _ = cluster_dir.renew(&[], CertificateValidity::default()).unwrap());
+        let renew = || {
+            (0..8).for_each(|_| {
+                _ = cluster_dir.renew_certificates(&[], CertificateValidity::default()).unwrap();
+            });
+        };
         thread::scope(|scope| (0..4).for_each(|_| _ = scope.spawn(renew)));
         for name in ["broker-1", "client"] {
             let read = |kind| fs::read_to_string(cluster_dir.path().join(format!("{name}.{kind}"))).unwrap();
@@ -317,7 +324,7 @@ mod tests {
         // Make the write of the last file fail.
         fs::create_dir(path("broker-1.pem.new")).unwrap();
         let before = fs::read(path("broker-1.key")).unwrap();
-        assert!(cluster_dir.renew(&[], CertificateValidity::default()).is_err());
+        assert!(cluster_dir.renew_certificates(&[], CertificateValidity::default()).is_err());
         assert!(fs::read(path("broker-1.key")).unwrap() == before && !path("broker-1.key.new").exists());
     }
 
@@ -339,7 +346,7 @@ mod tests {
         let before = fs::read(&key).unwrap();
         fs::set_permissions(&key, fs::Permissions::from_mode(0o640)).unwrap();
         assert_eq!(
-            cluster_dir.renew(&[], CertificateValidity::default()).unwrap(),
+            cluster_dir.renew_certificates(&[], CertificateValidity::default()).unwrap(),
             ["broker-1", "client", "backup"]
         );
         assert_ne!(fs::read(&key).unwrap(), before);
@@ -347,7 +354,7 @@ mod tests {
         for unrelated in ["new-authority", "client-old"] {
             assert_eq!(fs::read(path(&format!("{unrelated}.key"))).unwrap(), b"precious");
             assert!(matches!(
-                cluster_dir.renew(&[unrelated.to_owned()], CertificateValidity::default()),
+                cluster_dir.renew_certificates(&[unrelated.to_owned()], CertificateValidity::default()),
                 Err(SetupError::UnknownName { .. })
             ));
         }

@@ -22,7 +22,7 @@ pub(crate) fn listen_address(address: &Address) -> SocketAddr {
 }
 
 /// Returns the contents of `broker-N.toml`.
-pub(super) fn broker(id: BrokerId, address: &Address) -> String {
+pub(super) fn broker_toml(id: BrokerId, address: &Address) -> String {
     let listen = listen_address(address);
     format!(
         "\
@@ -57,7 +57,7 @@ key = \"broker-{id}.key\"
 }
 
 /// Returns the contents of `context.toml` for the named client.
-pub(super) fn context(cluster: ClusterId, brokers: &[(BrokerId, Address)], client: &str) -> String {
+pub(super) fn context_toml(cluster: ClusterId, brokers: &[(BrokerId, Address)], client: &str) -> String {
     let mut text = format!(
         "# How a client reaches this cluster. Paths are relative to this file.\n\ncluster = \"{cluster}\"\n"
     );

@@ -36,7 +36,7 @@ pub(crate) fn create(
     identity: &BrokerIdentity,
     initial_config: &InitialClusterConfig,
 ) -> Result<(), SetupError> {
-    let disk = prepare(dir, ClusterId(identity.cluster), initial_config)?;
+    let disk = create_without_identity(dir, ClusterId(identity.cluster), initial_config)?;
     Ok(BrokerIdentity::create(&disk, identity)?)
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn create(
 /// # Errors
 ///
 /// Fails if `dir` already exists or cannot be written.
-pub(super) fn prepare(
+pub(super) fn create_without_identity(
     dir: &Path,
     cluster: ClusterId,
     initial_config: &InitialClusterConfig,
@@ -130,7 +130,7 @@ mod tests {
     }
 
     /// Returns the names and contents of the files in a data directory.
-    fn content(dir: &Path) -> Vec<(String, Vec<u8>)> {
+    fn read_dir_files(dir: &Path) -> Vec<(String, Vec<u8>)> {
         let names = ReadOnlyDisk::open(dir).unwrap().list().unwrap();
         names.into_iter().map(|name| (name.clone(), fs::read(dir.join(name)).unwrap())).collect()
     }
@@ -139,19 +139,19 @@ mod tests {
     fn bootstrap_directory_is_copied_only_once() {
         let (_dir, bootstrap_dir, data) = new_cluster();
         assert!(bootstrap(&bootstrap_dir, &data).unwrap());
-        assert_eq!(content(&data), content(&bootstrap_dir));
-        assert!(content(&data).len() > 1, "an identity and a genesis");
+        assert_eq!(read_dir_files(&data), read_dir_files(&bootstrap_dir));
+        assert!(read_dir_files(&data).len() > 1, "an identity and a genesis");
 
         let disk = MmapDisk::open(&data).unwrap();
         BrokerIdentity::load(&disk).unwrap().set_incarnation(&disk, [7; 16]).unwrap();
         drop(disk);
-        let before = content(&data);
+        let before = read_dir_files(&data);
         assert!(!bootstrap(&bootstrap_dir, &data).unwrap());
         assert!(
             !bootstrap(Path::new("/nowhere"), &data).unwrap(),
             "the bootstrap directory is no longer needed"
         );
-        assert_eq!(content(&data), before);
+        assert_eq!(read_dir_files(&data), before);
     }
 
     #[test]
@@ -159,10 +159,10 @@ mod tests {
         let (_dir, bootstrap_dir, data) = new_cluster();
         fs::create_dir(&data).unwrap();
         let (name, complete) =
-            content(&bootstrap_dir).into_iter().find(|(name, _)| name != IDENTITY_FILE).unwrap();
+            read_dir_files(&bootstrap_dir).into_iter().find(|(name, _)| name != IDENTITY_FILE).unwrap();
         fs::write(data.join(name), &complete[..complete.len() / 2]).unwrap();
         assert!(bootstrap(&bootstrap_dir, &data).unwrap());
-        assert_eq!(content(&data), content(&bootstrap_dir));
+        assert_eq!(read_dir_files(&data), read_dir_files(&bootstrap_dir));
     }
 
     #[test]
@@ -191,7 +191,7 @@ mod tests {
         fs::create_dir(&data).unwrap();
         fs::write(data.join("vote"), "x").unwrap();
         assert!(!bootstrap(&bootstrap_dir, &data).unwrap());
-        assert_eq!(content(&data), [("vote".to_owned(), b"x".to_vec())]);
+        assert_eq!(read_dir_files(&data), [("vote".to_owned(), b"x".to_vec())]);
     }
 
     #[test]
@@ -199,10 +199,10 @@ mod tests {
         let (dir, bootstrap_dir, data) = new_cluster();
         let mounted = dir.path().join("mounted");
         fs::create_dir(&mounted).unwrap();
-        for (name, _) in content(&bootstrap_dir) {
+        for (name, _) in read_dir_files(&bootstrap_dir) {
             symlink(bootstrap_dir.join(&name), mounted.join(&name)).unwrap();
         }
         assert!(bootstrap(&mounted, &data).unwrap());
-        assert_eq!(content(&data), content(&bootstrap_dir));
+        assert_eq!(read_dir_files(&data), read_dir_files(&bootstrap_dir));
     }
 }

@@ -55,7 +55,7 @@ use sequor_transport::{address::Address, context_file::ClusterContext, crypto};
 use sequor_wal::BrokerIdentity;
 
 pub use self::{
-    addresses::{AddressError, addresses},
+    addresses::{AddressError, broker_addresses},
     ca::{CaKind, CertificateValidity},
     ca_rotation::CaRotationPhase,
     data_dir::bootstrap as bootstrap_data,
@@ -107,7 +107,7 @@ impl ClusterDir {
     where
         A: Clone + Into<Address>,
     {
-        Self::create_with(
+        Self::create_with_data(
             path,
             addresses,
             validity,
@@ -122,7 +122,7 @@ impl ClusterDir {
 
     /// Creates a cluster that may start with data. `fill` creates the data directories, given their paths and
     /// identities.
-    fn create_with<A, E>(
+    fn create_with_data<A, E>(
         path: &Path,
         addresses: &[A],
         validity: CertificateValidity,
@@ -133,16 +133,16 @@ impl ClusterDir {
         A: Clone + Into<Address>,
         E: From<SetupError>,
     {
-        let staging = StagingDir::claim(path, origin)?;
+        let staging = StagingDir::create_and_lock(path, origin)?;
         let build = || {
-            let (cluster, timeline) = (ClusterId(random()?), Timeline(random()?));
+            let (cluster, timeline) = (ClusterId(random_bytes()?), Timeline(random_bytes()?));
             let brokers: Vec<_> =
                 (1..).map(BrokerId).zip(addresses.iter().cloned().map(Into::into)).collect();
             let (initial_config, directories) = write_files(path, cluster, timeline, &brokers, validity)?;
             fill(&initial_config, &directories)?;
-            write(
+            write_new_file(
                 &path.join(CONTEXT),
-                &config_templates::context(cluster, &brokers, CLIENT),
+                &config_templates::context_toml(cluster, &brokers, CLIENT),
                 FileReadAccess::Everybody,
             )?;
             Ok(Self { path: path.to_path_buf(), cluster, brokers })
@@ -222,13 +222,13 @@ impl ClusterDir {
 
     /// Returns the path of a broker's configuration file.
     #[must_use]
-    pub fn config(&self, id: BrokerId) -> PathBuf {
+    pub fn config_path(&self, id: BrokerId) -> PathBuf {
         config_path(&self.path, id)
     }
 
     /// Returns the path of the context file.
     #[must_use]
-    pub fn context(&self) -> PathBuf {
+    pub fn context_path(&self) -> PathBuf {
         self.path.join(CONTEXT)
     }
 }
@@ -242,21 +242,32 @@ fn write_files(
     brokers: &[(BrokerId, Address)],
     validity: CertificateValidity,
 ) -> Result<(InitialClusterConfig, Vec<(PathBuf, BrokerIdentity)>), SetupError> {
-    let (peers, clients) = (CertificateAuthority::peers(cluster)?, CertificateAuthority::clients(cluster)?);
+    let (peers, clients) = (
+        CertificateAuthority::generate_peer_ca(cluster)?,
+        CertificateAuthority::generate_client_ca(cluster)?,
+    );
     let issued = brokers
         .iter()
-        .map(|(id, _)| peers.certify_broker(*id, validity.brokers))
+        .map(|(id, _)| peers.certify_broker(*id, validity.broker_days))
         .collect::<Result<Vec<_>, _>>()?;
     let initial_config = build_initial_config(brokers, &issued)?;
     for (name, authority) in [("ca-peers", &peers), ("ca-clients", &clients)] {
-        write(&path.join(format!("{name}.pem")), &authority.certificate_pem(), FileReadAccess::Everybody)?;
-        write(&path.join(format!("{name}.key")), &authority.key_pem(), FileReadAccess::Owner)?;
+        write_new_file(
+            &path.join(format!("{name}.pem")),
+            &authority.certificate_pem(),
+            FileReadAccess::Everybody,
+        )?;
+        write_new_file(&path.join(format!("{name}.key")), &authority.key_pem(), FileReadAccess::Owner)?;
     }
-    write_certificate_and_key(path, CLIENT, &clients.certify_client(ADMINISTRATOR, validity.clients)?)?;
+    write_certificate_and_key(path, CLIENT, &clients.certify_client(ADMINISTRATOR, validity.client_days)?)?;
     let mut directories = Vec::new();
     for ((id, address), issued) in brokers.iter().zip(&issued) {
         write_certificate_and_key(path, &format!("broker-{id}"), issued)?;
-        write(&config_path(path, *id), &config_templates::broker(*id, address), FileReadAccess::Everybody)?;
+        write_new_file(
+            &config_path(path, *id),
+            &config_templates::broker_toml(*id, address),
+            FileReadAccess::Everybody,
+        )?;
         let identity =
             BrokerIdentity { cluster: cluster.0, timeline: timeline.0, broker: id.0, incarnation: None };
         directories.push((data_dir_path(path, *id), identity));
@@ -279,14 +290,14 @@ fn build_initial_config(
     let members = brokers.iter().zip(issued).map(|((id, address), issued)| Member {
         id: *id,
         address: address.to_string(),
-        certificate: issued.fingerprint().0,
+        certificate_fingerprint: issued.fingerprint().0,
     });
     InitialClusterConfig::new(members.collect(), ClusterWideSettings::default())
 }
 
 fn write_certificate_and_key(dir: &Path, name: &str, issued: &IssuedCertificate) -> Result<(), SetupError> {
-    write(&dir.join(format!("{name}.pem")), &issued.certificate_pem(), FileReadAccess::Everybody)?;
-    write(&dir.join(format!("{name}.key")), &issued.key_pem(), FileReadAccess::Owner)
+    write_new_file(&dir.join(format!("{name}.pem")), &issued.certificate_pem(), FileReadAccess::Everybody)?;
+    write_new_file(&dir.join(format!("{name}.key")), &issued.key_pem(), FileReadAccess::Owner)
 }
 
 /// The read permissions of a new file.
@@ -297,7 +308,7 @@ enum FileReadAccess {
 }
 
 /// Writes and fsyncs a new file. The file never has wider permissions than `readers` allows.
-fn write(path: &Path, content: &str, readers: FileReadAccess) -> Result<(), SetupError> {
+fn write_new_file(path: &Path, content: &str, readers: FileReadAccess) -> Result<(), SetupError> {
     let mode = if readers == FileReadAccess::Owner { 0o600 } else { 0o644 };
     let written =
         OpenOptions::new().write(true).create_new(true).mode(mode).open(path).and_then(|mut file| {
@@ -307,7 +318,7 @@ fn write(path: &Path, content: &str, readers: FileReadAccess) -> Result<(), Setu
     written.map_err(|source| SetupError::Write { path: path.to_path_buf(), source })
 }
 
-fn random() -> Result<[u8; 16], SetupError> {
+fn random_bytes() -> Result<[u8; 16], SetupError> {
     let mut bytes = [0; 16];
     crypto::random().fill(&mut bytes).map_err(|_| SetupError::Random)?;
     Ok(bytes)
@@ -333,7 +344,8 @@ mod tests {
         assert_eq!(ClusterDir::find(&path).unwrap(), Some(cluster_dir.clone()));
         for (id, address) in cluster_dir.brokers() {
             let config =
-                config::Config::load(&cluster_dir.config(*id), [], config::PartialConfig::default()).unwrap();
+                config::Config::load(&cluster_dir.config_path(*id), [], config::PartialConfig::default())
+                    .unwrap();
             assert_eq!((&config.listen, config.data), (address, data_dir_path(&path, *id)));
         }
     }
@@ -367,8 +379,11 @@ mod tests {
         assert_eq!(reached, names);
         assert_eq!(ClusterDir::find(cluster_dir.path()).unwrap(), Some(cluster_dir.clone()));
         for (id, listen) in [(1, "[::]:7400"), (2, "127.0.0.1:7401")] {
-            let config =
-                config::Config::load(&cluster_dir.config(BrokerId(id)), [], config::PartialConfig::default());
+            let config = config::Config::load(
+                &cluster_dir.config_path(BrokerId(id)),
+                [],
+                config::PartialConfig::default(),
+            );
             assert_eq!(config.unwrap().listen.to_string(), listen);
         }
     }

@@ -25,7 +25,7 @@ use sequor_wal::BrokerIdentity;
 
 use super::{
     CLIENT, ClusterDir, FileReadAccess, SetupError, certificates, config_path, config_templates, data_dir,
-    write, write_certificate_and_key,
+    write_certificate_and_key, write_new_file,
 };
 use crate::io::tls::CertFingerprint;
 
@@ -34,7 +34,7 @@ use crate::io::tls::CertFingerprint;
 pub struct NewMemberDir {
     path: PathBuf,
     id: BrokerId,
-    certificate: [u8; 32],
+    certificate_fingerprint: [u8; 32],
 }
 
 impl NewMemberDir {
@@ -46,14 +46,14 @@ impl NewMemberDir {
 
     /// Returns the path of the broker's configuration file.
     #[must_use]
-    pub fn config(&self) -> PathBuf {
+    pub fn config_path(&self) -> PathBuf {
         config_path(&self.path, self.id)
     }
 
     /// Returns the SHA-256 fingerprint of the broker's certificate in DER form.
     #[must_use]
-    pub fn certificate(&self) -> [u8; 32] {
-        self.certificate
+    pub fn certificate_fingerprint(&self) -> [u8; 32] {
+        self.certificate_fingerprint
     }
 }
 
@@ -75,7 +75,7 @@ impl ClusterDir {
         let certificate = path.join(format!("broker-{id}.pem"));
         if path.exists() {
             let same = fs::read_to_string(config_path(&path, id))
-                .is_ok_and(|text| text == config_templates::broker(id, address));
+                .is_ok_and(|text| text == config_templates::broker_toml(id, address));
             if !same {
                 return Err(SetupError::MemberDirConflict { dir: path });
             }
@@ -96,7 +96,7 @@ impl ClusterDir {
         }
         let pem = CertificateDer::from_pem_file(&certificate);
         let der = pem.map_err(|_| SetupError::MemberDirConflict { dir: path.clone() })?;
-        Ok(NewMemberDir { path, id, certificate: CertFingerprint::of(&der).0 })
+        Ok(NewMemberDir { path, id, certificate_fingerprint: CertFingerprint::from_certificate(&der).0 })
     }
 
     fn write_member_dir(
@@ -114,9 +114,13 @@ impl ClusterDir {
         for ca_file in ["ca-peers.pem", "ca-clients.pem"] {
             let from = self.path().join(ca_file);
             let pem = fs::read_to_string(&from).map_err(|source| SetupError::Read { path: from, source })?;
-            write(&dir.join(ca_file), &pem, FileReadAccess::Everybody)?;
+            write_new_file(&dir.join(ca_file), &pem, FileReadAccess::Everybody)?;
         }
-        write(&config_path(dir, id), &config_templates::broker(id, address), FileReadAccess::Everybody)?;
+        write_new_file(
+            &config_path(dir, id),
+            &config_templates::broker_toml(id, address),
+            FileReadAccess::Everybody,
+        )?;
         let identity = BrokerIdentity {
             cluster: self.cluster().0,
             timeline: encoded_config.timeline.0,
@@ -133,9 +137,9 @@ impl ClusterDir {
     ///
     /// Returns [`SetupError::Write`] if the file cannot be replaced.
     pub fn update_context(&self, brokers: &[(BrokerId, Address)]) -> Result<(), SetupError> {
-        let text = |brokers| config_templates::context(self.cluster(), brokers, CLIENT);
-        if fs::read_to_string(self.context()).is_ok_and(|found| found == text(self.brokers())) {
-            certificates::replace(&self.context(), &text(brokers), FileReadAccess::Everybody)?;
+        let text = |brokers| config_templates::context_toml(self.cluster(), brokers, CLIENT);
+        if fs::read_to_string(self.context_path()).is_ok_and(|found| found == text(self.brokers())) {
+            certificates::replace_file(&self.context_path(), &text(brokers), FileReadAccess::Everybody)?;
         }
         Ok(())
     }

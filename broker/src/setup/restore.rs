@@ -28,7 +28,7 @@ use thiserror::Error;
 
 use super::{
     CertificateValidity, ClusterDir, InitialClusterData, RestoreSource, RestoreSourceError, SetupError,
-    data_dir, random,
+    data_dir, random_bytes,
 };
 use crate::core::{
     CoreStartupState, HaltReason, SaveCheckpointError,
@@ -45,9 +45,9 @@ const CHUNK_BYTES: usize = 4 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoreSummary {
     /// The first offset that can be read.
-    pub first: Offset,
+    pub first_offset: Offset,
     /// The end offset: one past the offset of the last record.
-    pub end: Offset,
+    pub end_offset: Offset,
     /// Whether the restored log ends before the requested end offset, because that offset falls inside a batch and the
     /// whole batch was dropped.
     pub is_truncated_early: bool,
@@ -150,19 +150,19 @@ impl ClusterDir {
     where
         A: Clone + Into<Address>,
     {
-        let minimum = restore_source.checkpoint.state().end();
+        let minimum = restore_source.checkpoint.state().end_offset();
         if let Some(requested) = end_offset.filter(|end_offset| *end_offset < minimum) {
             return Err(RestoreError::TooEarly { requested, minimum });
         }
         let mut restored = None;
-        let cluster = Self::create_with(
+        let cluster = Self::create_with_data(
             path,
             addresses,
             validity,
             InitialClusterData::Restored,
             |initial_config, directories| {
                 let into_new_cluster = |old: CoreStartupState| {
-                    old.into_new_cluster(initial_config.members().to_vec(), now().as_secs())
+                    old.into_new_cluster(initial_config.members().to_vec(), unix_time().as_secs())
                 };
                 restored = Some(write_data_dirs(
                     initial_config,
@@ -191,7 +191,7 @@ impl ClusterDir {
         import: &ImportedKvData,
         on_progress: impl FnMut(u64, u64),
     ) -> Result<Self, RestoreError> {
-        Self::create_with(
+        Self::create_with_data(
             path,
             addresses,
             validity,
@@ -199,10 +199,13 @@ impl ClusterDir {
             |initial_config, directories| {
                 let cluster = directories[0].1.cluster;
                 let (entries, start) =
-                    import.build_log(ClusterId(cluster), initial_config, now().as_secs() * 1000)?;
+                    import.build_log(ClusterId(cluster), initial_config, unix_time().as_secs() * 1000)?;
                 let log_bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
-                let (before, last, entries) =
-                    (EntryId::start(&cluster), start.index(), Box::new(entries.into_iter().map(Ok)));
+                let (before, last, entries) = (
+                    EntryId::before_first_entry(&cluster),
+                    start.last_index(),
+                    Box::new(entries.into_iter().map(Ok)),
+                );
                 write_data_dirs(
                     initial_config,
                     directories,
@@ -224,7 +227,7 @@ impl ClusterDir {
 }
 
 /// Returns the time since the Unix epoch.
-fn now() -> Duration {
+fn unix_time() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
@@ -245,9 +248,9 @@ impl RestoreTarget {
         log_bytes: u64,
     ) -> Result<Self, RestoreError> {
         let disk: Arc<dyn Disk> =
-            Arc::new(data_dir::prepare(dir, ClusterId(identity.cluster), initial_config)?);
+            Arc::new(data_dir::create_without_identity(dir, ClusterId(identity.cluster), initial_config)?);
         // Log blocks are tied to an incarnation, so generate it now instead of at the broker's first start.
-        let incarnation = random()?;
+        let incarnation = random_bytes()?;
         let identity = BrokerIdentity { incarnation: Some(incarnation), ..identity.clone() };
         Vote { term: before.term, voted_for: 0 }.create(&*disk, incarnation)?;
         // A small log gets small segments, because its brokers may have small disks.
@@ -255,7 +258,7 @@ impl RestoreTarget {
         let settings = LogSettings {
             segment_bytes,
             alignment: disk.sector_bytes(),
-            spares: 1,
+            spare_segments: 1,
             ..LogSettings::default()
         };
         let opened = open_trimmed(before, Arc::clone(&disk), &identity, settings, |_, _| {})?;
@@ -265,11 +268,11 @@ impl RestoreTarget {
     /// Appends and fsyncs these entries. Returns `false` if the disk is full.
     fn write(&mut self, entries: &[Entry]) -> Result<bool, RestoreError> {
         let log = &mut self.log;
-        let term = entries.last().map_or(log.last().term, |last| last.term);
+        let term = entries.last().map_or(log.last_entry_id().term, |last| last.term);
         // The persisted Raft term must not be lower than the term of the log's last entry.
         log.set_vote(Vote { term, voted_for: 0 });
         log.append(entries.to_vec())?;
-        log.set_commit(log.last_index());
+        log.set_commit_index(log.last_index());
         Ok(log.flush()?)
     }
 }
@@ -291,9 +294,9 @@ fn write_data_dirs(
     } = restore_source;
     if before.index == 0 {
         // The new log starts after the first entry: see `core/applied_state/restore.rs`.
-        let first = entries.next().transpose()?.filter(|first| first.data.is_empty());
-        before = before.advance(&first.ok_or(RestoreError::InvalidFirstEntry)?);
-        if start.index() == 0 {
+        let first_offset = entries.next().transpose()?.filter(|first_offset| first_offset.data.is_empty());
+        before = before.successor(&first_offset.ok_or(RestoreError::InvalidFirstEntry)?);
+        if start.last_index() == 0 {
             start = start.after_empty_entry(before);
         }
     }
@@ -316,7 +319,7 @@ fn write_data_dirs(
             full_replay.iter_mut().try_for_each(|replay| replay.apply(&entry))?;
             let index = entry.index;
             let kept = match end_offset {
-                Some(end_offset) if index > start.index() => {
+                Some(end_offset) if index > start.last_index() => {
                     let (kept, ends) = restore::truncate_entry(entry, end_offset)
                         .map_err(|source| RestoreError::Entry { index, source })?;
                     (is_done, is_truncated) = (ends, ends);
@@ -326,7 +329,7 @@ fn write_data_dirs(
             };
             if let Some(entry) = kept {
                 bytes += entry.encoded_bytes();
-                newest_ms = restore::written_at(&entry).or(newest_ms);
+                newest_ms = restore::entry_wall_time_ms(&entry).or(newest_ms);
                 chunk.push(entry);
             }
         }
@@ -341,14 +344,14 @@ fn write_data_dirs(
     if let Some(replay) = &mut full_replay {
         entries.try_for_each(|entry| Ok::<_, RestoreError>(replay.apply(&entry?)?))?;
     }
-    let first = finish(copies, start, |old| {
-        into_new_cluster(full_replay.iter().fold(old, CoreStartupState::without_trimmed))
+    let first_offset = finish_restore(copies, start, |old| {
+        into_new_cluster(full_replay.iter().fold(old, CoreStartupState::without_trimmed_records))
     })?;
-    let state = first.state();
-    let (first, end, revision) = (state.first(), state.end(), state.kv().revision());
+    let state = first_offset.state();
+    let (first_offset, end, revision) = (state.first_offset(), state.end_offset(), state.kv().revision());
     Ok(RestoreSummary {
-        first,
-        end,
+        first_offset,
+        end_offset: end,
         is_truncated_early: is_truncated && end_offset > Some(end),
         revision,
         last_entry_time_ms: newest_ms,
@@ -357,7 +360,7 @@ fn write_data_dirs(
 
 /// Closes the logs, and writes the new cluster's checkpoint and then the identity to each directory. Returns the
 /// checkpoint's state.
-fn finish(
+fn finish_restore(
     mut copies: Vec<RestoreTarget>,
     start: CoreStartupState,
     into_new_cluster: impl FnOnce(CoreStartupState) -> Result<CoreStartupState, InitialConfigError>,
@@ -378,7 +381,7 @@ fn finish(
     first.save(&*disk, &IoPriority::high())?;
     let mut completed = vec![(disk, identity)];
     for RestoreTarget { disk, identity, log } in copies {
-        first.with_segments(log.segment_table(first.index())).save(&*disk, &IoPriority::high())?;
+        first.with_segments(log.segment_table(first.last_index())).save(&*disk, &IoPriority::high())?;
         completed.push((disk, identity));
     }
     for (disk, identity) in completed {

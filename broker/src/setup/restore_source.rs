@@ -177,7 +177,7 @@ pub struct BackupFile {
     path: PathBuf,
     file: File,
     metadata: BackupMetadata,
-    state: Bytes,
+    checkpoint_data: Bytes,
 }
 
 impl BackupFile {
@@ -194,7 +194,7 @@ impl BackupFile {
         }
         let file = File::open(path).map_err(open_error)?;
         let corrupt = |source| RestoreSourceError::Backup { path: path.to_path_buf(), source };
-        let mut reader = read(&file).map_err(corrupt)?;
+        let mut reader = open_backup_reader(&file).map_err(corrupt)?;
         let mut state = BytesMut::new();
         while let Some(part) = reader.next().map_err(corrupt)? {
             if let BackupFilePart::State(chunk) = part {
@@ -202,7 +202,7 @@ impl BackupFile {
             }
         }
         let metadata = *reader.metadata();
-        Ok(Self { path: path.to_path_buf(), file, metadata, state: state.freeze() })
+        Ok(Self { path: path.to_path_buf(), file, metadata, checkpoint_data: state.freeze() })
     }
 
     /// Returns the metadata of the backup.
@@ -217,17 +217,19 @@ impl BackupFile {
     /// Returns a [`RestoreSourceError`] if the checkpoint cannot be decoded or the file cannot be read again. Errors in
     /// the log are reported later, during the restore.
     pub fn restore_source(&self) -> Result<RestoreSource<'_>, RestoreSourceError> {
-        let (index, term, chain) = self.metadata.prev_entry;
-        let before = EntryId { index, term, chain };
-        let start =
-            CoreStartupState::from_checkpoint(&Checkpoint::decode(self.metadata.state_index, &self.state)?)?;
+        let (index, term, chained_crc) = self.metadata.prev_entry;
+        let before = EntryId { index, term, chained_crc };
+        let start = CoreStartupState::from_checkpoint(&Checkpoint::decode(
+            self.metadata.state_index,
+            &self.checkpoint_data,
+        )?)?;
         let corrupt = |source| RestoreSourceError::Backup { path: self.path.clone(), source };
-        let (mut reader, mut last) = (read(&self.file).map_err(corrupt)?, before);
+        let (mut reader, mut last) = (open_backup_reader(&self.file).map_err(corrupt)?, before);
         let mut next = move || -> Result<Option<Vec<Entry>>, RestoreSourceError> {
             while let Some(part) = reader.next().map_err(corrupt)? {
                 if let BackupFilePart::Log(serialized) = part {
                     let entries = deserialize_entries(last, &serialized)?;
-                    last = entries.iter().fold(last, EntryId::advance);
+                    last = entries.iter().fold(last, EntryId::successor);
                     return Ok(Some(entries));
                 }
             }
@@ -249,7 +251,7 @@ impl BackupFile {
 }
 
 /// Opens a reader at the start of the file.
-fn read(mut file: &File) -> Result<BackupFileReader<BufReader<&File>>, BackupFileError> {
+fn open_backup_reader(mut file: &File) -> Result<BackupFileReader<BufReader<&File>>, BackupFileError> {
     file.rewind().map_err(|source| BackupFileError::Io { at: 0, source })?;
     BackupFileReader::open(BufReader::with_capacity(BUFFER_BYTES, file))
 }
@@ -305,12 +307,12 @@ impl SurvivingDataDir {
         if let Some(damage) = inspection.corrupt_segments().next() {
             return Err(SurvivingDataDirError::Corrupt { damage: damage.clone() });
         }
-        let (last, checkpoints) = (inspection.last().index, Checkpoint::list(&disk)?);
+        let (last, checkpoints) = (inspection.last_entry().index, Checkpoint::list(&disk)?);
         if last == 0 {
             return Err(SurvivingDataDirError::Empty);
         }
         let has_lost_tail =
-            inspection.lost_end().is_some() || checkpoints.first().is_some_and(|newest| *newest > last);
+            inspection.lost_log_end().is_some() || checkpoints.first().is_some_and(|newest| *newest > last);
         let mut usable = checkpoints.into_iter().filter(|index| *index <= last);
         let start = usable
             .find_map(|index| CoreStartupState::from_checkpoint(&Checkpoint::load(&disk, index).ok()??).ok());
@@ -324,7 +326,7 @@ impl SurvivingDataDir {
         self.has_lost_tail
     }
 
-    fn corrupt(&self, damage: CorruptionDetails) -> RestoreSourceError {
+    fn corruption_error(&self, damage: CorruptionDetails) -> RestoreSourceError {
         RestoreSourceError::DataDir {
             dir: self.dir.clone(),
             source: SurvivingDataDirError::Corrupt { damage }.into(),
@@ -337,24 +339,24 @@ impl SurvivingDataDir {
     /// Returns [`RestoreSourceError::DataDir`] if the start of the log is corrupt. Later corruption is reported during
     /// the restore.
     pub fn restore_source(&self) -> Result<RestoreSource<'_>, RestoreSourceError> {
-        let mut before = self.checkpoint.position();
+        let mut before = self.checkpoint.last_entry();
         for item in self.inspection.iter_raw(0) {
-            match item.map_err(|damage| self.corrupt(damage))? {
-                RawLogItem::Block(block) => before = block.previous,
-                RawLogItem::Entry(walked) if walked.hidden => {
+            match item.map_err(|damage| self.corruption_error(damage))? {
+                RawLogItem::Block(block) => before = block.prev_entry,
+                RawLogItem::Entry(walked) if walked.is_hidden_by_truncation => {
                     let Entry { index, term, .. } = walked.entry;
-                    before = EntryId { index, term, chain: walked.chain };
+                    before = EntryId { index, term, chained_crc: walked.chained_crc };
                 }
                 RawLogItem::Entry(_) => break,
                 RawLogItem::Fault(_) => {}
             }
         }
         let entries = self.inspection.iter_raw(0).filter_map(move |item| match item {
-            Ok(RawLogItem::Entry(walked)) => (!walked.hidden).then_some(Ok(walked.entry)),
+            Ok(RawLogItem::Entry(walked)) => (!walked.is_hidden_by_truncation).then_some(Ok(walked.entry)),
             Ok(RawLogItem::Block(_) | RawLogItem::Fault(_)) => None,
-            Err(damage) => Some(Err(self.corrupt(damage))),
+            Err(damage) => Some(Err(self.corruption_error(damage))),
         });
-        let last = self.inspection.last().index;
+        let last = self.inspection.last_entry().index;
         let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         Ok(RestoreSource {
             checkpoint: self.checkpoint.clone(),

@@ -40,7 +40,7 @@ pub(super) enum InitialClusterData {
 
 impl InitialClusterData {
     /// Returns the contents of the marker file.
-    fn text(self) -> &'static str {
+    fn marker_text(self) -> &'static str {
         match self {
             Self::Empty => "A new cluster is not finished. Run the command that makes it again.\n",
             Self::Restored => "A restored cluster is not finished. Run the command that restores it again.\n",
@@ -63,7 +63,7 @@ impl StagingDir {
     ///
     /// # Errors
     /// Fails if the directory contains something else, is locked by another process, or cannot be written.
-    pub(super) fn claim(path: &Path, initial_data: InitialClusterData) -> Result<Self, SetupError> {
+    pub(super) fn create_and_lock(path: &Path, initial_data: InitialClusterData) -> Result<Self, SetupError> {
         let write_error = |source| SetupError::Write { path: path.to_path_buf(), source };
         let is_new = !path.exists();
         fs::create_dir_all(path).map_err(write_error)?;
@@ -73,7 +73,7 @@ impl StagingDir {
             return Err(SetupError::Busy { dir: path.to_path_buf() });
         }
         if read_marker(path).is_some() {
-            clear(path)?;
+            remove_unfinished_cluster(path)?;
         } else if !is_empty(path)? {
             return Err(SetupError::NotEmpty { dir: path.to_path_buf() });
         }
@@ -89,7 +89,7 @@ impl StagingDir {
 
     fn write_marker(&self, initial_data: InitialClusterData) -> io::Result<()> {
         let mut mark = File::create(self.path.join(MARKER_FILE))?;
-        mark.write_all(initial_data.text().as_bytes())?;
+        mark.write_all(initial_data.marker_text().as_bytes())?;
         mark.sync_all()?;
         self.sync()
     }
@@ -109,7 +109,7 @@ impl StagingDir {
 
     /// Deletes the partial cluster. If that fails, the marker file stays, so no broker uses the cluster.
     pub(super) fn abandon(self) {
-        if clear(&self.path).is_ok() && self.is_new {
+        if remove_unfinished_cluster(&self.path).is_ok() && self.is_new {
             let _left = fs::remove_dir(&self.path);
         }
     }
@@ -119,7 +119,7 @@ impl StagingDir {
 /// there is no unfinished cluster.
 pub(super) fn read_marker(dir: &Path) -> Option<InitialClusterData> {
     let text = fs::read(dir.join(MARKER_FILE)).ok()?;
-    Some(if text == InitialClusterData::Restored.text().as_bytes() {
+    Some(if text == InitialClusterData::Restored.marker_text().as_bytes() {
         InitialClusterData::Restored
     } else {
         InitialClusterData::Empty
@@ -163,7 +163,7 @@ fn entries(dir: &Path) -> Result<Vec<DirEntry>, SetupError> {
 }
 
 /// Deletes an unfinished cluster, the marker last. Deletes nothing if the directory also contains unrelated files.
-fn clear(dir: &Path) -> Result<(), SetupError> {
+fn remove_unfinished_cluster(dir: &Path) -> Result<(), SetupError> {
     let mut parts = entries(dir)?;
     if let Some(foreign) = parts.iter().find(|entry| !is_cluster_file(&entry.file_name().to_string_lossy())) {
         return Err(SetupError::UnrelatedFile { path: foreign.path() });
@@ -205,14 +205,14 @@ mod tests {
         let data = dir.path().join("broker-2");
         check_finished(&data).unwrap();
 
-        fs::write(dir.path().join(MARKER_FILE), InitialClusterData::Empty.text()).unwrap();
+        fs::write(dir.path().join(MARKER_FILE), InitialClusterData::Empty.marker_text()).unwrap();
         assert!(matches!(check_finished(&data), Err(SetupError::Unfinished { .. })));
         assert_eq!(
             ClusterDir::find(dir.path()).unwrap(),
             None,
             "an unfinished empty cluster counts as absent"
         );
-        fs::write(dir.path().join(MARKER_FILE), InitialClusterData::Restored.text()).unwrap();
+        fs::write(dir.path().join(MARKER_FILE), InitialClusterData::Restored.marker_text()).unwrap();
         let rejected = ClusterDir::find(dir.path()).unwrap_err();
         assert!(
             matches!(rejected, SetupError::Unfinished { .. }),
@@ -242,7 +242,7 @@ mod tests {
     #[test]
     fn concurrent_creation_in_the_same_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let staging = StagingDir::claim(dir.path(), InitialClusterData::Empty).unwrap();
+        let staging = StagingDir::create_and_lock(dir.path(), InitialClusterData::Empty).unwrap();
         let rejected = ClusterDir::create(dir.path(), &addresses()).unwrap_err();
         assert!(matches!(rejected, SetupError::Busy { .. }), "{rejected}");
         staging.abandon();

@@ -29,7 +29,7 @@ pub(super) type BrokerStates = BTreeMap<BrokerId, BrokerState>;
 pub(super) struct BrokerStateMap {
     states: watch::Sender<BrokerStates>,
     /// Notified only when a broker starts or exits, whereas `states` changes with every heartbeat.
-    lifecycle: watch::Sender<()>,
+    lifecycle_changed: watch::Sender<()>,
 }
 
 impl BrokerStateMap {
@@ -38,11 +38,11 @@ impl BrokerStateMap {
         self.states.send_modify(|states| {
             states.insert(id, state);
         });
-        self.lifecycle.send_replace(());
+        self.lifecycle_changed.send_replace(());
     }
 
     /// Sets the status of a serving broker, if it has changed.
-    pub(super) fn observe(&self, status: &BrokerStatus, readiness: BrokerReadiness) {
+    pub(super) fn update_status(&self, status: &BrokerStatus, readiness: BrokerReadiness) {
         self.states.send_if_modified(|states| {
             let current = states.get(&status.id);
             let is_unchanged =
@@ -55,7 +55,7 @@ impl BrokerStateMap {
     }
 
     /// Removes a broker from the map.
-    pub(super) fn clear(&self, id: BrokerId) {
+    pub(super) fn remove(&self, id: BrokerId) {
         self.states.send_modify(|states| {
             states.remove(&id);
         });
@@ -73,7 +73,7 @@ impl BrokerStateMap {
 
     /// Returns a receiver that is notified whenever a broker starts or exits.
     pub(super) fn watch_lifecycle(&self) -> watch::Receiver<()> {
-        self.lifecycle.subscribe()
+        self.lifecycle_changed.subscribe()
     }
 }
 
@@ -87,7 +87,7 @@ pub(super) fn statuses(states: &BrokerStates) -> BTreeMap<BrokerId, BrokerStatus
 }
 
 /// Formats the states of all brokers for an error message.
-pub(super) fn describe(states: &BrokerStates) -> String {
+pub(super) fn describe_states(states: &BrokerStates) -> String {
     let describe = |(id, state): (&BrokerId, &BrokerState)| match state {
         BrokerState::Opening => format!("broker {id} is recovering its log"),
         BrokerState::Serving(status, _) => describe_status(status),
@@ -109,7 +109,7 @@ pub fn describe_status(status: &BrokerStatus) -> String {
 ///
 /// # Errors
 /// Returns the id of a broker whose log cannot grow, and the exhausted resource.
-pub(super) fn readiness(states: &BrokerStates) -> Result<bool, (BrokerId, SegmentResourceKind)> {
+pub(super) fn are_all_ready(states: &BrokerStates) -> Result<bool, (BrokerId, SegmentResourceKind)> {
     let mut are_ready = !states.is_empty();
     for (id, state) in states {
         match state {
@@ -122,7 +122,7 @@ pub(super) fn readiness(states: &BrokerStates) -> Result<bool, (BrokerId, Segmen
 }
 
 /// Returns a broker that has exited with an error, if any.
-pub(super) fn failure(states: &BrokerStates) -> Option<(BrokerId, Arc<ServeError>)> {
+pub(super) fn find_failed_broker(states: &BrokerStates) -> Option<(BrokerId, Arc<ServeError>)> {
     states.iter().find_map(|(id, state)| match state {
         BrokerState::Exited(Err(error)) => Some((*id, Arc::clone(error))),
         _ => None,

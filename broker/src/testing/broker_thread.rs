@@ -39,7 +39,7 @@ use crate::{
     io::{
         ServeError,
         host_environment::{DiskFailurePolicy, HostEnvironment, new_paced_runtime},
-        run_on,
+        run_on_host,
     },
 };
 
@@ -80,7 +80,7 @@ pub(super) struct BrokerThread {
     commands: mpsc::UnboundedSender<ThreadCommand>,
     gate: Arc<PauseGate>,
     /// A channel that disconnects when the broker's thread is about to exit.
-    alive: blocking::Receiver<()>,
+    exit_receiver: blocking::Receiver<()>,
     thread: thread::JoinHandle<()>,
 }
 
@@ -92,7 +92,7 @@ impl BrokerThread {
     /// Returns an error if the operating system cannot spawn a thread.
     pub(super) fn start(start: BrokerThreadConfig) -> io::Result<Self> {
         let (commands, receiver) = mpsc::unbounded_channel();
-        let (alive_sender, alive) = blocking::channel();
+        let (alive_sender, exit_receiver) = blocking::channel();
         let gate = Arc::new(PauseGate::default());
         let thread_gate = Arc::clone(&gate);
         start.status_map.set(start.id, BrokerState::Opening);
@@ -101,7 +101,7 @@ impl BrokerThread {
             let _held_until_exit: blocking::Sender<()> = alive_sender;
             thread_main(start, receiver, &thread_gate);
         })?;
-        Ok(Self { commands, gate, alive, thread })
+        Ok(Self { commands, gate, exit_receiver, thread })
     }
 
     /// Signals the broker to stop, even if it is paused.
@@ -133,7 +133,7 @@ impl BrokerThread {
 
     /// Blocks until a stopping thread has exited, for at most `timeout`.
     pub(super) fn join(self, timeout: Duration) -> Result<(), JoinTimeout> {
-        match self.alive.recv_timeout(timeout) {
+        match self.exit_receiver.recv_timeout(timeout) {
             Err(blocking::RecvTimeoutError::Timeout) => Err(JoinTimeout),
             Ok(()) | Err(blocking::RecvTimeoutError::Disconnected) => {
                 // A panic has already been reported in the status map and on stderr.
@@ -167,7 +167,7 @@ impl PauseGate {
     }
 
     /// Blocks the calling thread until the broker is resumed.
-    fn wait(&self) {
+    fn wait_until_open(&self) {
         let passed = self.changed.wait_while(self.closed(), |closed| *closed);
         drop(passed.unwrap_or_else(PoisonError::into_inner));
     }
@@ -205,7 +205,7 @@ fn serve(
             std::future::pending::<()>().await;
         }
     });
-    let broker = run_on(Rc::new(host), config, pacer, shutdown);
+    let broker = run_on_host(Rc::new(host), config, pacer, shutdown);
     let ended = runtime.block_on(async {
         tokio::select! {
             ended = broker => ended,
@@ -234,7 +234,7 @@ async fn handle_commands(
             }
             ThreadCommand::Pause(paused_sender) => {
                 let _receiver_dropped = paused_sender.send(());
-                gate.wait();
+                gate.wait_until_open();
             }
             ThreadCommand::Kill => return,
         }
@@ -268,14 +268,14 @@ impl HostEnvironment for TestEnvironment {
     fn socket(&self, listen: &Address) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let socket = match &self.socket {
             Some(bound) => bound.try_clone()?,
-            None => quic::socket(listen)?,
+            None => quic::bind_socket(listen)?,
         };
         let inner = TokioRuntime.wrap_udp_socket(socket)?;
         Ok(Arc::new(LossySocket { broker: self.id, network: Arc::clone(&self.network), inner }))
     }
 
     fn observe(&self, status: &BrokerStatus, readiness: BrokerReadiness) {
-        self.status_map.observe(status, readiness);
+        self.status_map.update_status(status, readiness);
     }
 
     fn disk_failure_policy(&self) -> DiskFailurePolicy {

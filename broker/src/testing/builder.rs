@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use super::{cluster::Cluster, error::ClusterError};
 use crate::{
     config::{self, Config, PartialConfig},
-    setup::{ClusterDir, addresses, config_templates::listen_address},
+    setup::{ClusterDir, broker_addresses, config_templates::listen_address},
 };
 
 /// Default number of brokers: the smallest cluster that survives the loss of one.
@@ -51,12 +51,12 @@ pub struct ClusterBuilder {
 #[derive(Debug)]
 pub(super) struct PreparedCluster {
     /// Removes the files of a temporary cluster when it is dropped.
-    pub(super) temporary: Option<TempDir>,
+    pub(super) temp_dir: Option<TempDir>,
     pub(super) dir: ClusterDir,
     pub(super) configs: Vec<(BrokerId, Config)>,
     /// Bound sockets of a new cluster, in the order of its brokers. They keep the ports reserved.
     pub(super) sockets: Vec<UdpSocket>,
-    pub(super) client: sequor_client::Config,
+    pub(super) client_config: sequor_client::Config,
     pub(super) timeout: Duration,
 }
 
@@ -129,7 +129,7 @@ impl ClusterBuilder {
     }
 
     /// Creates or opens the cluster, starts all its brokers, and waits until they have recovered their logs. The
-    /// brokers then elect a leader. [`Cluster::leader`] and clients both wait for the election.
+    /// brokers then elect a leader. [`Cluster::wait_for_leader`] and clients both wait for the election.
     ///
     /// # Errors
     ///
@@ -142,7 +142,7 @@ impl ClusterBuilder {
     /// - [`ClusterError::Timeout`] if the brokers do not start within the timeout.
     /// - Another [`ClusterError`] if the files cannot be created or read, or the configuration is invalid.
     pub async fn start(self) -> Result<Cluster, ClusterError> {
-        Cluster::run(self.prepare()?).await
+        Cluster::start_prepared(self.prepare()?).await
     }
 
     fn prepare(self) -> Result<PreparedCluster, ClusterError> {
@@ -157,12 +157,12 @@ impl ClusterBuilder {
         };
         let (dir, sockets) = match ClusterDir::find(&path)? {
             Some(dir) => {
-                self.check_matches(&dir)?;
+                self.check_matches_existing(&dir)?;
                 (dir, Vec::new())
             }
             None => {
                 self.check_disk_space(&path)?;
-                let sockets = self.bind()?;
+                let sockets = self.bind_sockets()?;
                 let addresses = sockets.iter().map(|(address, _)| address.clone()).collect::<Vec<_>>();
                 let sockets = sockets.into_iter().map(|(_, socket)| socket).collect();
                 (ClusterDir::create(&path, &addresses)?, sockets)
@@ -171,8 +171,8 @@ impl ClusterBuilder {
         let config = |(id, _): &(BrokerId, Address)| {
             let http = self.http.map(|first| http_address(first, *id));
             let own = PartialConfig { http, ..PartialConfig::default() };
-            let config = PartialConfig::from_file(&dir.config(*id)).and_then(|file| {
-                Config::resolve(
+            let config = PartialConfig::from_file(&dir.config_path(*id)).and_then(|file| {
+                Config::from_partial(
                     own.with_fallback(self.settings.clone())
                         .with_fallback(file)
                         .with_fallback(self.defaults.clone()),
@@ -181,12 +181,19 @@ impl ClusterBuilder {
             config.map(|config| (*id, config)).map_err(|source| ClusterError::Config { id: *id, source })
         };
         let configs = dir.brokers().iter().map(config).collect::<Result<_, _>>()?;
-        let client = sequor_client::Config::load(dir.context())?;
-        Ok(PreparedCluster { temporary, dir, configs, sockets, client, timeout: self.timeout })
+        let client_config = sequor_client::Config::load(dir.context_path())?;
+        Ok(PreparedCluster {
+            temp_dir: temporary,
+            dir,
+            configs,
+            sockets,
+            client_config,
+            timeout: self.timeout,
+        })
     }
 
     /// Checks that the existing cluster has the requested size and address.
-    fn check_matches(&self, dir: &ClusterDir) -> Result<(), ClusterError> {
+    fn check_matches_existing(&self, dir: &ClusterDir) -> Result<(), ClusterError> {
         let mismatch = |found: String, requested: String| {
             Err(ClusterError::SettingsMismatch { dir: dir.path().to_path_buf(), found, requested })
         };
@@ -210,7 +217,7 @@ impl ClusterBuilder {
         let segment_bytes = self.settings.segment_bytes.or(self.defaults.segment_bytes);
         let segment_bytes = segment_bytes.unwrap_or(config::SEGMENT_BYTES);
         // The active segment, and the preallocated ones.
-        let segments = 1 + sequor_wal::LogSettings::default().spares as u64;
+        let segments = 1 + sequor_wal::LogSettings::default().spare_segments as u64;
         let needed = self.brokers.unwrap_or(DEFAULT_BROKERS) * segments * segment_bytes;
         // The directory may not exist yet, so look at its nearest existing parent.
         let found = path.ancestors().find_map(|path| {
@@ -226,10 +233,10 @@ impl ClusterBuilder {
     }
 
     /// Binds the sockets of a new cluster. All are bound at the same time, so that their ports differ.
-    fn bind(&self) -> Result<Vec<(Address, UdpSocket)>, ClusterError> {
+    fn bind_sockets(&self) -> Result<Vec<(Address, UdpSocket)>, ClusterError> {
         let brokers = self.brokers.unwrap_or(DEFAULT_BROKERS);
         let requested = match &self.listen {
-            Some(first) => addresses(std::slice::from_ref(first), brokers)?,
+            Some(first) => broker_addresses(std::slice::from_ref(first), brokers)?,
             None => (0..brokers).map(|_| SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).collect(),
         };
         let bind = |address: Address| {
@@ -246,7 +253,7 @@ impl ClusterBuilder {
 /// Binds a broker's UDP socket. For port 0, picks a port that is also free for TCP.
 fn bind_udp(listen: SocketAddr) -> io::Result<UdpSocket> {
     for _ in 0..PORT_ATTEMPTS {
-        let socket = quic::socket(listen)?;
+        let socket = quic::bind_socket(listen)?;
         if listen.port() != 0 || TcpListener::bind(socket.local_addr()?).is_ok() {
             return Ok(socket);
         }

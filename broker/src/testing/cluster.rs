@@ -46,10 +46,10 @@ pub struct Cluster {
     network: Arc<TestClusterNetwork>,
     status_map: Arc<BrokerStateMap>,
     dir: ClusterDir,
-    client: sequor_client::Config,
+    client_config: sequor_client::Config,
     wait_timeout: Duration,
     /// The temporary directory, if any. It is deleted after the broker threads have exited.
-    _temporary: Option<TempDir>,
+    _temp_dir: Option<TempDir>,
 }
 
 /// Holds the thread of a broker, if it has one.
@@ -76,8 +76,8 @@ impl Cluster {
         ClusterBuilder::new()
     }
 
-    pub(super) async fn run(plan: PreparedCluster) -> Result<Self, ClusterError> {
-        let PreparedCluster { temporary, dir, configs, sockets, client, timeout: wait_timeout } = plan;
+    pub(super) async fn start_prepared(plan: PreparedCluster) -> Result<Self, ClusterError> {
+        let PreparedCluster { temp_dir, dir, configs, sockets, client_config, timeout: wait_timeout } = plan;
         let configs: BTreeMap<_, _> = configs.into_iter().collect();
         let cluster = Self {
             threads: Mutex::default(),
@@ -86,9 +86,9 @@ impl Cluster {
             network: Arc::new(TestClusterNetwork::new(dir.brokers())),
             status_map: Arc::default(),
             dir,
-            client,
+            client_config,
             wait_timeout,
-            _temporary: temporary,
+            _temp_dir: temp_dir,
         };
         for id in cluster.configs.keys() {
             let thread = cluster.spawn_broker(*id)?;
@@ -101,7 +101,7 @@ impl Cluster {
     /// Returns the configuration for a client of this cluster. You may change its timeout and limits.
     #[must_use]
     pub fn client_config(&self) -> sequor_client::Config {
-        self.client.clone()
+        self.client_config.clone()
     }
 
     /// Returns the ids of all brokers, running or not, in ascending order from 1.
@@ -150,18 +150,18 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails like [`Cluster::leader`]. Also returns [`ClusterError::Full`] immediately if the log of a broker cannot
+    /// Fails like [`Cluster::wait_for_leader`]. Also returns [`ClusterError::Full`] immediately if the log of a broker cannot
     /// grow.
     pub async fn ready(&self) -> Result<BrokerId, ClusterError> {
         let ready = |states: &BrokerStates| match (
-            broker_statuses::failure(states),
-            broker_statuses::readiness(states),
+            broker_statuses::find_failed_broker(states),
+            broker_statuses::are_all_ready(states),
         ) {
             (Some((id, source)), _) => Some(Err(ClusterError::Broker { id, source })),
             (None, Err((id, lacking))) => Some(Err(ClusterError::Full { id, resource: lacking })),
             (None, Ok(are_ready)) => are_ready.then_some(Ok(())),
         };
-        self.wait("the cluster to accept writes", ready).await?;
+        self.wait_for_states("the cluster to accept writes", ready).await?;
         self.leader().await
     }
 
@@ -184,7 +184,7 @@ impl Cluster {
     pub async fn failure(&self) -> ClusterError {
         let mut lifecycle = self.status_map.watch_lifecycle();
         loop {
-            let failure = broker_statuses::failure(&self.status_map.watch().borrow());
+            let failure = broker_statuses::find_failed_broker(&self.status_map.watch().borrow());
             if let Some((id, source)) = failure {
                 return ClusterError::Broker { id, source };
             }
@@ -221,10 +221,10 @@ impl Cluster {
     /// Returns [`ClusterError::NoSuchBroker`] for an unknown id, [`ClusterError::Running`] if the broker is running, or
     /// [`ClusterError::Broker`] if it fails to start.
     pub async fn restart(&self, id: BrokerId) -> Result<(), ClusterError> {
-        self.reap(id)?;
+        self.join_if_exited(id)?;
         {
             let mut threads = self.threads();
-            let slot = threads.get_mut(&id).ok_or_else(|| self.no_such_broker(id))?;
+            let slot = threads.get_mut(&id).ok_or_else(|| self.no_such_broker_error(id))?;
             if matches!(slot, BrokerThreadSlot::Taken(_)) {
                 return Err(ClusterError::Running { id });
             }
@@ -245,7 +245,7 @@ impl Cluster {
     /// Returns [`ClusterError::NoSuchBroker`] for an unknown id, [`ClusterError::NotRunning`] if the broker is stopped,
     /// or [`ClusterError::Timeout`] if it does not pause within the timeout.
     pub async fn pause(&self, id: BrokerId) -> Result<(), ClusterError> {
-        let paused = self.with_running(id, BrokerThread::pause)?;
+        let paused = self.with_running_thread(id, BrokerThread::pause)?;
         match timeout(self.wait_timeout, paused).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(ClusterError::NotRunning { id }),
@@ -260,7 +260,7 @@ impl Cluster {
     /// Returns [`ClusterError::NoSuchBroker`] for an unknown id, or [`ClusterError::NotRunning`] if the broker is
     /// stopped.
     pub fn resume(&self, id: BrokerId) -> Result<(), ClusterError> {
-        self.with_running(id, BrokerThread::resume)
+        self.with_running_thread(id, BrokerThread::resume)
     }
 
     /// Partitions these brokers from all others. Clients can still reach both sides. A new partition replaces the
@@ -271,7 +271,7 @@ impl Cluster {
     /// Returns [`ClusterError::NoSuchBroker`] for an unknown id.
     pub fn partition(&self, brokers: &[BrokerId]) -> Result<(), ClusterError> {
         if let Some(unknown_id) = brokers.iter().find(|id| !self.configs.contains_key(id)) {
-            return Err(self.no_such_broker(*unknown_id));
+            return Err(self.no_such_broker_error(*unknown_id));
         }
         self.network.set_partition(brokers);
         Ok(())
@@ -294,7 +294,7 @@ impl Cluster {
     /// Returns [`ClusterError::NoSuchBroker`] for an unknown id.
     pub fn drop_replies(&self, id: BrokerId, enabled: bool) -> Result<(), ClusterError> {
         if !self.configs.contains_key(&id) {
-            return Err(self.no_such_broker(id));
+            return Err(self.no_such_broker_error(id));
         }
         self.network.set_muted(id, enabled);
         Ok(())
@@ -321,7 +321,7 @@ impl Cluster {
 
     async fn stop_broker(&self, id: BrokerId, mode: StopMode) -> Result<(), ClusterError> {
         if !self.configs.contains_key(&id) {
-            return Err(self.no_such_broker(id));
+            return Err(self.no_such_broker_error(id));
         }
         if let Some(BrokerThreadSlot::Taken(thread)) = self.threads().get(&id) {
             thread.signal_stop(mode);
@@ -336,8 +336,8 @@ impl Cluster {
             Some(BrokerState::Opening | BrokerState::Serving(..)) => None,
             None => Some(Ok(Ok(()))),
         };
-        let ended = self.wait(&format!("broker {id} to exit"), exit_result).await?;
-        self.reap(id)?;
+        let ended = self.wait_for_states(&format!("broker {id} to exit"), exit_result).await?;
+        self.join_if_exited(id)?;
         ended.map_err(|source| ClusterError::Broker { id, source })
     }
 
@@ -353,14 +353,14 @@ impl Cluster {
         what: &str,
         mut check: impl FnMut(&BTreeMap<BrokerId, BrokerStatus>) -> Option<T>,
     ) -> Result<T, ClusterError> {
-        let check = |states: &BrokerStates| match broker_statuses::failure(states) {
+        let check = |states: &BrokerStates| match broker_statuses::find_failed_broker(states) {
             Some((id, source)) => Some(Err(ClusterError::Broker { id, source })),
             None => check(&broker_statuses::statuses(states)).map(Ok),
         };
-        self.wait(what, check).await
+        self.wait_for_states(what, check).await
     }
 
-    async fn wait<T>(
+    async fn wait_for_states<T>(
         &self,
         what: &str,
         mut check: impl FnMut(&BrokerStates) -> Option<Result<T, ClusterError>>,
@@ -392,9 +392,9 @@ impl Cluster {
     }
 
     /// Joins the thread of a broker and frees its slot, if the thread has exited.
-    fn reap(&self, id: BrokerId) -> Result<(), ClusterError> {
+    fn join_if_exited(&self, id: BrokerId) -> Result<(), ClusterError> {
         let mut threads = self.threads();
-        let slot = threads.get_mut(&id).ok_or_else(|| self.no_such_broker(id))?;
+        let slot = threads.get_mut(&id).ok_or_else(|| self.no_such_broker_error(id))?;
         if !matches!(self.status_map.state(id), Some(BrokerState::Exited(_))) {
             return Ok(());
         }
@@ -403,15 +403,19 @@ impl Cluster {
         {
             return Err(self.timeout_error(&format!("the thread of broker {id} to exit")));
         }
-        self.status_map.clear(id);
+        self.status_map.remove(id);
         Ok(())
     }
 
-    fn with_running<T>(&self, id: BrokerId, act: impl FnOnce(&BrokerThread) -> T) -> Result<T, ClusterError> {
+    fn with_running_thread<T>(
+        &self,
+        id: BrokerId,
+        act: impl FnOnce(&BrokerThread) -> T,
+    ) -> Result<T, ClusterError> {
         match self.threads().get(&id) {
             Some(BrokerThreadSlot::Taken(thread)) => Ok(act(thread)),
             Some(BrokerThreadSlot::Free) => Err(ClusterError::NotRunning { id }),
-            None => Err(self.no_such_broker(id)),
+            None => Err(self.no_such_broker_error(id)),
         }
     }
 
@@ -419,12 +423,12 @@ impl Cluster {
         matches!(self.threads().get(&id), Some(BrokerThreadSlot::Taken(thread)) if thread.is_paused())
     }
 
-    fn no_such_broker(&self, id: BrokerId) -> ClusterError {
+    fn no_such_broker_error(&self, id: BrokerId) -> ClusterError {
         ClusterError::NoSuchBroker { id, count: self.configs.len() }
     }
 
     fn timeout_error(&self, what: &str) -> ClusterError {
-        let states = broker_statuses::describe(&self.status_map.watch().borrow());
+        let states = broker_statuses::describe_states(&self.status_map.watch().borrow());
         ClusterError::Timeout { what: what.to_owned(), waited: self.wait_timeout, states }
     }
 

@@ -35,7 +35,7 @@ impl TestClusterNetwork {
     pub(super) fn new(brokers: &[(BrokerId, Address)]) -> Self {
         let resolve = |(id, address): &(BrokerId, Address)| {
             let (id, found) = (*id, address.to_socket_addrs().into_iter().flatten());
-            found.map(move |address| (canonical(address), id))
+            found.map(move |address| (canonical_address(address), id))
         };
         let brokers_by_address = brokers.iter().flat_map(resolve).collect();
         Self { brokers_by_address, rules: RwLock::default() }
@@ -64,7 +64,7 @@ impl TestClusterNetwork {
     /// Returns whether an outgoing datagram of a broker is sent.
     pub(super) fn allows_outgoing(&self, from: BrokerId, to: SocketAddr) -> bool {
         let rules = self.rules();
-        match self.brokers_by_address.get(&canonical(to)) {
+        match self.brokers_by_address.get(&canonical_address(to)) {
             Some(peer) => rules.are_connected(from, *peer),
             None => !rules.muted.contains(&from),
         }
@@ -72,7 +72,7 @@ impl TestClusterNetwork {
 
     /// Returns whether a datagram that has reached a broker's socket is delivered.
     pub(super) fn allows_incoming(&self, to: BrokerId, from: SocketAddr) -> bool {
-        self.brokers_by_address.get(&canonical(from)).is_none_or(|peer| self.are_connected(to, *peer))
+        self.brokers_by_address.get(&canonical_address(from)).is_none_or(|peer| self.are_connected(to, *peer))
     }
 
     fn rules(&self) -> RwLockReadGuard<'_, PacketDropRules> {
@@ -91,7 +91,7 @@ impl PacketDropRules {
 }
 
 /// Normalizes `::ffff:127.0.0.1`, which a dual-stack socket reports, to `127.0.0.1`.
-fn canonical(address: SocketAddr) -> (IpAddr, u16) {
+fn canonical_address(address: SocketAddr) -> (IpAddr, u16) {
     (address.ip().to_canonical(), address.port())
 }
 

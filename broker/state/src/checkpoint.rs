@@ -56,13 +56,13 @@ const TOPICS: u32 = 13;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct CheckpointCounters {
-    level: u16,
+    feature_level: u16,
     log_time_ms: u64,
-    first: Offset,
-    end: Offset,
+    first_offset: Offset,
+    end_offset: Offset,
     trim_target: Offset,
-    tokens: Token,
-    hash: u64,
+    id_counter: Token,
+    state_hash: u64,
 }
 
 /// An error from decoding the state machine from a checkpoint.
@@ -96,9 +96,17 @@ impl StateMachine {
         let ((keys, blocks), fences, idempotency_keys) =
             (self.kv.to_checkpoint(), self.fences.to_checkpoint(), self.idempotency_keys.to_checkpoint());
         let (newest_topic, topics) = self.topics.to_checkpoint();
-        let Self { level, log_time_ms, first, end, trim_target, id_counter: tokens, .. } = *self;
-        let counters =
-            CheckpointCounters { level, log_time_ms, first, end, trim_target, tokens, hash: self.hash() };
+        let Self { feature_level, log_time_ms, first_offset, end_offset, trim_target, id_counter, .. } =
+            *self;
+        let counters = CheckpointCounters {
+            feature_level,
+            log_time_ms,
+            first_offset,
+            end_offset,
+            trim_target,
+            id_counter,
+            state_hash: self.hash(),
+        };
         let sections = [
             (MEMBERS, encode_section(&self.initial_config.members())),
             (SETTINGS, encode_section(self.initial_config.settings())),
@@ -166,7 +174,15 @@ impl StateMachine {
         }
         let mut initial = Self::new(&InitialClusterConfig::decode(initial)?);
         let Some(counters) = counters else { return Ok(initial) };
-        let CheckpointCounters { level, log_time_ms, first, end, trim_target, tokens, hash } = counters;
+        let CheckpointCounters {
+            feature_level,
+            log_time_ms,
+            first_offset,
+            end_offset,
+            trim_target,
+            id_counter,
+            state_hash,
+        } = counters;
         initial.set_members(roles.ok_or(InitialConfigError::Missing { id: ROLES })?);
         let producers = producers.ok_or(InitialConfigError::Missing { id: PRODUCERS })?;
         let sessions = sessions.ok_or(InitialConfigError::Missing { id: SESSIONS })?;
@@ -177,12 +193,12 @@ impl StateMachine {
             idempotency_keys.ok_or(InitialConfigError::Missing { id: IDEMPOTENCY_KEYS })?,
         );
         let state = Self {
-            level,
+            feature_level,
             log_time_ms,
-            first,
-            end,
+            first_offset,
+            end_offset,
             trim_target,
-            id_counter: tokens,
+            id_counter,
             producers,
             topics,
             sessions,
@@ -193,7 +209,11 @@ impl StateMachine {
             ..initial
         };
         let found = state.hash();
-        if found == hash { Ok(state) } else { Err(StateDecodeError::HashMismatch { expected: hash, found }) }
+        if found == state_hash {
+            Ok(state)
+        } else {
+            Err(StateDecodeError::HashMismatch { expected: state_hash, found })
+        }
     }
 
     /// Returns the hash of the whole state. Two brokers that have applied the same entries have equal hashes.
@@ -206,16 +226,26 @@ impl StateMachine {
         let StateHash(idempotency_keys) = self.idempotency_keys.state_hash();
         let numbers = [
             self.log_time_ms,
-            self.first.0,
-            self.end.0,
+            self.first_offset.0,
+            self.end_offset.0,
             self.trim_target.0,
             self.id_counter.0,
-            self.level.into(),
+            self.feature_level.into(),
         ];
-        let StateHash(log) = StateHash::of(numbers);
+        let StateHash(log) = StateHash::of_numbers(numbers);
         let StateHash(topics) = self.topics.state_hash();
-        StateHash::of([initial, members, log, producers, topics, sessions, keys, fences, idempotency_keys])
-            .0
-            .wrapping_add(self.groups.state_hash().0)
+        StateHash::of_numbers([
+            initial,
+            members,
+            log,
+            producers,
+            topics,
+            sessions,
+            keys,
+            fences,
+            idempotency_keys,
+        ])
+        .0
+        .wrapping_add(self.groups.state_hash().0)
     }
 }

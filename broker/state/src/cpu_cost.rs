@@ -18,14 +18,14 @@ thread_local! {
 
 /// Adds `units` CPU work units to this thread's counter.
 #[inline]
-pub fn spend(units: u64) {
+pub fn charge_units(units: u64) {
     UNITS.set(UNITS.get() + units);
 }
 
 /// Counts one CPU work unit for an item, plus more in proportion to its size in bytes.
 #[inline]
-pub(crate) fn spend_bytes(bytes: usize) {
-    spend(1 + (bytes / BYTES_PER_UNIT) as u64);
+pub(crate) fn charge_bytes(bytes: usize) {
+    charge_units(1 + (bytes / BYTES_PER_UNIT) as u64);
 }
 
 /// Measures the CPU work units that this thread has used since the meter was started.
@@ -41,7 +41,7 @@ impl CostMeter {
 
     /// Returns the number of CPU work units used since the meter was started.
     #[must_use]
-    pub fn units(self) -> u64 {
+    pub fn units_used(self) -> u64 {
         UNITS.get() - self.0
     }
 }

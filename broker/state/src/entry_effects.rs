@@ -20,7 +20,7 @@
 //! Ousterhout 2014, section 8).
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sequor_protocol::{Rejection, batch::Batch, encoding::put};
+use sequor_protocol::{Rejection, batch::Batch, encoding::encode_into};
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
@@ -42,11 +42,11 @@ const FORMAT: u16 = 1;
 pub(crate) const EFFECT_HEADER_BYTES: usize = 8;
 
 /// Encodes an effect, followed by the raw bytes of `tail`.
-pub(crate) fn put_effect(kind: u16, body: &impl Serialize, tail: &[u8], out: &mut BytesMut) {
+pub(crate) fn encode_effect(kind: u16, body: &impl Serialize, tail: &[u8], out: &mut BytesMut) {
     out.put_u32_le(kind.into());
     let length_at = out.len();
     out.put_u32_le(0);
-    put(body, out);
+    encode_into(body, out);
     out.put_slice(tail);
     let length = out.len() - length_at - 4;
     let length = u32::try_from(length).expect("an effect fits an entry of less than 2 MiB");
@@ -54,7 +54,7 @@ pub(crate) fn put_effect(kind: u16, body: &impl Serialize, tail: &[u8], out: &mu
 }
 
 /// Decodes the operation and the assignment of an effect. Also returns the remaining bytes.
-pub(crate) fn take_effect<T: DeserializeOwned>(body: &Bytes) -> Result<(T, Bytes), EntryDecodeError> {
+pub(crate) fn decode_effect<T: DeserializeOwned>(body: &Bytes) -> Result<(T, Bytes), EntryDecodeError> {
     let (effect, rest) = postcard::take_from_bytes(body).map_err(|_| EntryDecodeError::Malformed)?;
     Ok((effect, body.slice_ref(rest)))
 }
@@ -65,7 +65,7 @@ pub(crate) fn take_effect<T: DeserializeOwned>(body: &Bytes) -> Result<(T, Bytes
 pub(crate) fn validate_batch(batch: Bytes) -> Result<(Batch, usize), Rejection> {
     let batch = Batch::parse(batch)?;
     let decompressed = batch.decompressed()?;
-    crate::cpu_cost::spend_bytes(decompressed.bytes().len());
+    crate::cpu_cost::charge_bytes(decompressed.bytes().len());
     decompressed.check_records()?;
     decompressed.verify_digest()?;
     Ok((batch, decompressed.bytes().len()))
@@ -75,7 +75,7 @@ pub(crate) fn validate_batch(batch: Bytes) -> Result<(Batch, usize), Rejection> 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryDataHeader {
     /// Feature level of the cluster when the leader wrote the entry.
-    pub level: u16,
+    pub feature_level: u16,
     /// Log time in milliseconds, the only clock of the state machine.
     pub log_time_ms: u64,
     /// The wall-clock time that the brokers agreed on, in milliseconds since the Unix epoch. Only searches by timestamp
@@ -86,10 +86,10 @@ pub struct EntryDataHeader {
 /// Encodes the data of one entry.
 #[must_use]
 pub fn encode(header: EntryDataHeader, effects: &[EntryEffect]) -> Bytes {
-    let bytes = ENTRY_DATA_HEADER_BYTES + effects.iter().map(EntryEffect::bytes).sum::<usize>();
+    let bytes = ENTRY_DATA_HEADER_BYTES + effects.iter().map(EntryEffect::encoded_bytes).sum::<usize>();
     let mut out = BytesMut::with_capacity(bytes);
     out.put_u16_le(FORMAT);
-    out.put_u16_le(header.level);
+    out.put_u16_le(header.feature_level);
     out.put_u32_le(
         u32::try_from(effects.len()).expect("an entry of less than 2 MiB has fewer effects than a u32"),
     );
@@ -130,9 +130,9 @@ pub struct EntryEffectIter {
     /// The header of the entry.
     pub header: EntryDataHeader,
     /// Total size of the entry's data in bytes.
-    bytes: usize,
-    remaining: u32,
-    rest: Bytes,
+    entry_bytes: usize,
+    remaining_effects: u32,
+    remaining_data: Bytes,
 }
 
 impl EntryEffectIter {
@@ -141,44 +141,45 @@ impl EntryEffectIter {
     /// # Errors
     /// Returns [`EntryDecodeError::Malformed`] if `data` is shorter than the header, and
     /// [`EntryDecodeError::UnknownFormat`] if this build does not support its format.
-    pub fn open(mut data: Bytes) -> Result<Self, EntryDecodeError> {
+    pub fn from_entry_data(mut data: Bytes) -> Result<Self, EntryDecodeError> {
         if data.len() < ENTRY_DATA_HEADER_BYTES {
             return Err(EntryDecodeError::Malformed);
         }
-        let bytes = data.len();
-        let rest = data.split_off(ENTRY_DATA_HEADER_BYTES);
-        let (format, level) = (u16_at(&data, 0), u16_at(&data, 2));
+        let entry_bytes = data.len();
+        let remaining_data = data.split_off(ENTRY_DATA_HEADER_BYTES);
+        let (format, feature_level) = (u16_at(&data, 0), u16_at(&data, 2));
         if format != FORMAT {
             return Err(EntryDecodeError::UnknownFormat(format));
         }
-        let header = EntryDataHeader { level, log_time_ms: u64_at(&data, 8), wall_ms: u64_at(&data, 16) };
-        Ok(Self { header, bytes, remaining: u32_at(&data, 4), rest })
+        let header =
+            EntryDataHeader { feature_level, log_time_ms: u64_at(&data, 8), wall_ms: u64_at(&data, 16) };
+        Ok(Self { header, entry_bytes, remaining_effects: u32_at(&data, 4), remaining_data })
     }
 
     /// Returns the number of bytes that are not decoded yet.
     #[must_use]
     pub fn remaining_bytes(&self) -> usize {
-        self.rest.len()
+        self.remaining_data.len()
     }
 
     /// Ends the iteration: after an error, the rest of the entry cannot be trusted.
-    fn stop(&mut self) -> EntryDecodeError {
-        self.remaining = 0;
-        self.rest = Bytes::new();
+    fn stop_with_error(&mut self) -> EntryDecodeError {
+        self.remaining_effects = 0;
+        self.remaining_data = Bytes::new();
         EntryDecodeError::Malformed
     }
 
-    fn read(&mut self) -> Result<EntryEffect, EntryDecodeError> {
-        if self.rest.len() < EFFECT_HEADER_BYTES {
+    fn decode_next(&mut self) -> Result<EntryEffect, EntryDecodeError> {
+        if self.remaining_data.len() < EFFECT_HEADER_BYTES {
             return Err(EntryDecodeError::Malformed);
         }
-        let header = self.rest.split_to(EFFECT_HEADER_BYTES);
+        let header = self.remaining_data.split_to(EFFECT_HEADER_BYTES);
         let (kind, length) = (u32_at(&header, 0), u32_at(&header, 4) as usize);
-        if self.rest.len() < length {
+        if self.remaining_data.len() < length {
             return Err(EntryDecodeError::Malformed);
         }
-        let body = self.rest.split_to(length);
-        EntryEffect::decode(kind, body, self.bytes - self.rest.len())
+        let body = self.remaining_data.split_to(length);
+        EntryEffect::decode(kind, body, self.entry_bytes - self.remaining_data.len())
     }
 }
 
@@ -186,13 +187,13 @@ impl Iterator for EntryEffectIter {
     type Item = Result<EntryEffect, EntryDecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.remaining == 0 {
-            return if self.rest.is_empty() { None } else { Some(Err(self.stop())) };
+        if self.remaining_effects == 0 {
+            return if self.remaining_data.is_empty() { None } else { Some(Err(self.stop_with_error())) };
         }
-        self.remaining -= 1;
-        let effect = self.read();
+        self.remaining_effects -= 1;
+        let effect = self.decode_next();
         if effect.is_err() {
-            self.stop();
+            self.stop_with_error();
         }
         Some(effect)
     }

@@ -13,7 +13,7 @@ pub(crate) struct StateHash(pub(crate) u64);
 
 impl StateHash {
     /// Hashes one item, given as integers that must identify it uniquely.
-    pub(crate) fn of<const N: usize>(numbers: [u64; N]) -> Self {
+    pub(crate) fn of_numbers<const N: usize>(numbers: [u64; N]) -> Self {
         Self(xxh3_64(numbers.map(u64::to_le_bytes).as_flattened()))
     }
 

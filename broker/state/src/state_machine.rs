@@ -69,11 +69,11 @@ pub struct StateMachine {
     pub(crate) members: Arc<ClusterMembership>,
     pub(crate) members_hash: StateHash,
     /// Feature level of the cluster, which every broker supports.
-    pub(crate) level: u16,
+    pub(crate) feature_level: u16,
     pub(crate) log_time_ms: u64,
     /// The first offset that clients can read.
-    pub(crate) first: Offset,
-    pub(crate) end: Offset,
+    pub(crate) first_offset: Offset,
+    pub(crate) end_offset: Offset,
     /// The offset up to which the log is to be trimmed.
     pub(crate) trim_target: Offset,
     pub(crate) id_counter: Token,
@@ -88,26 +88,26 @@ pub struct StateMachine {
     /// checkpoint that this broker started from.
     pub(crate) last_reclaim_index: Index,
     /// Raft index of the last entry in which retention removed records of a topic. It is not in a checkpoint either.
-    pub(crate) last_expiry_index: Index,
+    pub(crate) last_topic_expiry_index: Index,
     /// Until this log time, a client may be waiting for the disk space of a trim.
     pub(crate) urgent_reclaim_until_ms: u64,
     /// Raft index of the entry that is being applied, or was applied last.
-    pub(crate) index: Index,
+    pub(crate) entry_index: Index,
     /// The wall-clock time of that entry, in milliseconds since the Unix epoch. It is only recorded, never compared.
-    pub(crate) wall_ms: u64,
+    pub(crate) entry_wall_ms: u64,
 }
 
 /// The state of this broker has diverged from the leader's: evaluating a committed operation gave a different result.
 #[derive(Debug, Error)]
 #[error(
-    "this broker's state has diverged from the leader's: the entry has {logged:?}, but local evaluation gives \
-     {evaluated:?}"
+    "this broker's state has diverged from the leader's: the entry has {logged_effect:?}, but local evaluation gives \
+     {local_evaluation:?}"
 )]
 pub struct DivergenceError {
     /// The effect that the leader wrote to the log.
-    pub logged: Box<EntryEffect>,
+    pub logged_effect: Box<EntryEffect>,
     /// The result of evaluating the same operation on this broker.
-    pub evaluated: Box<EvaluationResult>,
+    pub local_evaluation: Box<EvaluationResult>,
 }
 
 impl StateMachine {
@@ -117,22 +117,22 @@ impl StateMachine {
         let (first, members) =
             (initial_config.encode().swap_remove(0).1, ClusterMembership::initial(initial_config));
         Self {
-            initial_config_hash: StateHash::of([
+            initial_config_hash: StateHash::of_numbers([
                 StateHash::of_bytes(&first).0,
                 initial_config.settings().producers_max,
                 initial_config.settings().topics_max,
                 initial_config.settings().chain_bytes_max.into(),
             ]),
-            level: initial_config.settings().level,
+            feature_level: initial_config.settings().feature_level,
             initial_config: Arc::new(initial_config.clone()),
             members_hash: members.state_hash(),
             members: Arc::new(members),
             log_time_ms: 0,
-            first: Offset(0),
-            end: Offset(0),
+            first_offset: Offset(0),
+            end_offset: Offset(0),
             trim_target: Offset(0),
             topics: TopicTable::default(),
-            wall_ms: 0,
+            entry_wall_ms: 0,
             id_counter: Token(0),
             producers: ProducerTable::default(),
             sessions: SessionTable::default(),
@@ -141,9 +141,9 @@ impl StateMachine {
             groups: ConsumerGroupTable::default(),
             idempotency_keys: IdempotencyKeys::default(),
             last_reclaim_index: 0,
-            last_expiry_index: 0,
+            last_topic_expiry_index: 0,
             urgent_reclaim_until_ms: 0,
-            index: 0,
+            entry_index: 0,
         }
     }
 
@@ -166,8 +166,8 @@ impl StateMachine {
 
     /// Returns the feature level of the cluster, which every broker supports.
     #[must_use]
-    pub fn level(&self) -> u16 {
-        self.level
+    pub fn feature_level(&self) -> u16 {
+        self.feature_level
     }
 
     /// Returns the log time of the last applied entry, in milliseconds.
@@ -182,8 +182,8 @@ impl StateMachine {
     pub fn begin_entry(&mut self, index: Index, log_time_ms: u64, wall_ms: u64) -> bool {
         let follows = log_time_ms >= self.log_time_ms;
         self.log_time_ms = self.log_time_ms.max(log_time_ms);
-        (self.index, self.wall_ms) = (index, wall_ms);
-        self.producers.remove_trimmed_chains(self.first);
+        (self.entry_index, self.entry_wall_ms) = (index, wall_ms);
+        self.producers.remove_trimmed_chains(self.first_offset);
         self.kv.advance_time(self.log_time_ms);
         self.idempotency_keys.expire(self.log_time_ms);
         follows
@@ -191,50 +191,50 @@ impl StateMachine {
 
     /// Returns the offset of the first record that clients can read.
     #[must_use]
-    pub fn first(&self) -> Offset {
-        self.first
+    pub fn first_offset(&self) -> Offset {
+        self.first_offset
     }
 
     /// Returns the end offset: the offset that the next record will get.
     #[must_use]
-    pub fn end(&self) -> Offset {
-        self.end
+    pub fn end_offset(&self) -> Offset {
+        self.end_offset
     }
 
     /// Returns the wall-clock time of the entry that is being applied, in milliseconds since the Unix epoch.
     #[must_use]
-    pub fn wall_ms(&self) -> u64 {
-        self.wall_ms
+    pub fn entry_wall_ms(&self) -> u64 {
+        self.entry_wall_ms
     }
 
-    /// Returns the offset up to which the log is to be trimmed. [`StateMachine::first`] follows it.
+    /// Returns the offset up to which the log is to be trimmed. [`StateMachine::first_offset`] follows it.
     #[must_use]
     pub fn trim_target(&self) -> Offset {
         self.trim_target
     }
 
     /// Moves the first offset towards the trim target, as far as the topics with the log's retention are trimmed.
-    pub(crate) fn advance_first(&mut self) {
+    pub(crate) fn advance_first_offset(&mut self) {
         let oldest = self.topics.oldest_log_offset();
         inject_bug!(TrimIgnoresTopics, let oldest = None);
         let first = oldest.map_or(self.trim_target, |oldest| oldest.min(self.trim_target));
-        if first > self.first {
-            (self.first, self.last_reclaim_index) = (first, self.index);
+        if first > self.first_offset {
+            (self.first_offset, self.last_reclaim_index) = (first, self.entry_index);
         }
     }
 
     /// Returns the readable offsets of a topic, or of the log.
     #[must_use]
-    pub fn offsets(&self, topic: Option<&str>) -> Range<Offset> {
-        topic.map_or(self.first..self.end, |name| self.topics.offsets(name))
+    pub fn readable_offsets(&self, topic: Option<&str>) -> Range<Offset> {
+        topic.map_or(self.first_offset..self.end_offset, |name| self.topics.readable_offsets(name))
     }
 
-    /// Returns the rejection for an offset that is outside [`StateMachine::offsets`].
+    /// Returns the rejection for an offset that is outside [`StateMachine::readable_offsets`].
     #[must_use]
-    pub fn out_of_range(&self, topic: Option<&str>, requested: Offset) -> Rejection {
-        let Range { start: first, end } = self.offsets(topic);
+    pub fn out_of_range_rejection(&self, topic: Option<&str>, requested: Offset) -> Rejection {
+        let Range { start: first, end } = self.readable_offsets(topic);
         match topic {
-            Some(name) if self.topics.get(name).is_none() => TopicError::NotFound.for_topic(name),
+            Some(name) if self.topics.get(name).is_none() => TopicError::NotFound.into_rejection(name),
             _ => Rejection::OffsetOutOfRange { requested, first, end, topic: topic.map(str::to_owned) },
         }
     }
@@ -279,7 +279,7 @@ impl StateMachine {
 
     /// Installs the key-value view that the leader computed at admission. Call this after
     /// [`StateMachine::apply_except_keys`].
-    pub fn set_keys(&mut self, keys: KvView) {
+    pub fn set_kv_view(&mut self, keys: KvView) {
         self.kv = keys;
     }
 
@@ -290,8 +290,8 @@ impl StateMachine {
 
     /// Returns the Raft index of the entry that is being applied, or was applied last.
     #[must_use]
-    pub fn index(&self) -> Index {
-        self.index
+    pub fn entry_index(&self) -> Index {
+        self.entry_index
     }
 
     /// Returns the Raft index of the last trim or value rewrite, which made old segments deletable.
@@ -302,8 +302,8 @@ impl StateMachine {
 
     /// Returns the Raft index of the last entry in which retention removed records of a topic.
     #[must_use]
-    pub fn last_expiry_index(&self) -> Index {
-        self.last_expiry_index
+    pub fn last_topic_expiry_index(&self) -> Index {
+        self.last_topic_expiry_index
     }
 
     /// Returns whether a recent trim asked for its disk space to be reclaimed immediately.
@@ -314,7 +314,7 @@ impl StateMachine {
 
     /// Asks all brokers to free the disk space that they can, immediately.
     pub(crate) fn request_urgent_reclaim(&mut self) {
-        self.last_reclaim_index = self.index;
+        self.last_reclaim_index = self.entry_index;
         self.urgent_reclaim_until_ms = self.log_time_ms.saturating_add(URGENT_RECLAIM_MS);
     }
 
@@ -337,16 +337,16 @@ impl StateMachine {
     }
 
     /// Returns the lag at `log_time_ms` of each consumer group whose state key is in `keys`.
-    pub fn lags(&self, keys: &KeyRange, log_time_ms: u64) -> impl Iterator<Item = GroupLag> {
+    pub fn group_lags(&self, keys: &KeyRange, log_time_ms: u64) -> impl Iterator<Item = GroupLag> {
         self.groups.lags(keys, self, log_time_ms)
     }
 
     /// Returns the current usage of each cluster limit, and of each principal's key size quota.
     #[must_use]
-    pub fn usage(&self) -> Vec<ResourceUsage> {
+    pub fn resource_usage(&self) -> Vec<ResourceUsage> {
         let usage = |of, count, limit| ResourceUsage { of, client: None, count, limit };
         let sessions = SessionPurpose::ALL
-            .map(|it| usage(it.resource_kind(), self.sessions.count(it) as u64, it.limit() as u64));
+            .map(|it| usage(it.resource_kind(), self.sessions.count(it) as u64, it.sessions_max() as u64));
         let names_max = self.initial_config.settings().producers_max;
         let names = usage(LimitedResourceKind::Names, self.producers.len() as u64, names_max);
         let fences = usage(LimitedResourceKind::Fences, self.fences.len() as u64, FENCES_MAX as u64);
@@ -377,8 +377,8 @@ impl StateMachine {
     /// # Errors
     /// Returns [`Rejection::UnknownProducer`] or [`Rejection::SessionExpired`] if the producer does not exist, and
     /// [`Rejection::Retired`] if it is retired.
-    pub fn resolve(&self, id: ProducerId, sequence: Sequence) -> Result<SequenceOutcome, Rejection> {
-        self.producer(id)?.resolve(sequence)
+    pub fn sequence_outcome(&self, id: ProducerId, sequence: Sequence) -> Result<SequenceOutcome, Rejection> {
+        self.producer(id)?.sequence_outcome(sequence)
     }
 
     /// Evaluates `operation` against this state without changing it. A transaction that needs to read values from the
@@ -399,16 +399,16 @@ impl StateMachine {
 
     /// Returns whether `batch` is a re-batched retry that can no longer be compared with the original records, because
     /// the first of them has been trimmed.
-    pub fn is_original_trimmed(&self, batch: &Batch) -> bool {
+    pub fn is_original_batch_trimmed(&self, batch: &Batch) -> bool {
         match self.evaluate_append(batch) {
-            Ok(AppendDedupResult::Rebatched { spans }) => spans[0].offset < self.first,
+            Ok(AppendDedupResult::Rebatched { spans }) => spans[0].offset < self.first_offset,
             _ => false,
         }
     }
 
     /// Returns the untracked sessions that have expired by this log time, the longest overdue first.
     pub fn expired_sessions(&self, log_time_ms: u64) -> impl Iterator<Item = ProducerId> {
-        self.sessions.expired(log_time_ms)
+        self.sessions.expired_ids(log_time_ms)
     }
 
     /// Ends a session and deletes its state. Its id is still recognised as expired, because it is at or below the id
@@ -420,7 +420,7 @@ impl StateMachine {
 
     /// Returns whether a producer or session ever had this id. Always true for ids that clients can choose, because
     /// their use is not tracked.
-    pub(crate) fn was_granted(&self, id: ProducerId) -> bool {
+    pub(crate) fn was_id_assigned(&self, id: ProducerId) -> bool {
         id.0 != 0 && id.0 <= self.id_counter.0 || OpenSessionRequest::CLIENT_CHOSEN_IDS.contains(&id)
     }
 
@@ -428,16 +428,21 @@ impl StateMachine {
     pub(crate) fn apply_commit(&mut self, commit: &Commit) {
         match commit.idempotency_key {
             Some(once) => {
-                let recorded =
-                    CommittedTxn { digest: commit.digest, outcome: commit.outcome(), end: self.end };
+                let recorded = CommittedTxn {
+                    request_digest: commit.request_digest,
+                    outcome: commit.outcome(),
+                    end_offset: self.end_offset,
+                };
                 self.idempotency_keys.insert(once, recorded);
             }
             None if commit.is_internal() => {}
-            None => self.producers.apply_commit(commit, self.end),
+            None => self.producers.apply_commit(commit, self.end_offset),
         }
-        let end_of = |topic: Option<&str>| topic.map_or(self.end, |name| self.topics.offsets(name).end);
+        let end_of = |topic: Option<&str>| {
+            topic.map_or(self.end_offset, |name| self.topics.readable_offsets(name).end)
+        };
         self.groups.apply_commit(commit, end_of, self.log_time_ms);
-        let token = next_fencing_token(commit.at);
+        let token = next_fencing_token(commit.base_revision);
         commit.fences.iter().for_each(|(scope, lease)| self.fences.apply(scope, *lease, token));
     }
 
@@ -451,7 +456,7 @@ impl StateMachine {
     ) -> AppendResponse {
         let OffsetSpan { offset: first, topic_offset, count, epoch } = start;
         let count = count + rest.iter().map(|span| span.count).sum::<u32>();
-        AppendResponse { first, topic_offset, count, epoch, duplicate, end: self.end, rest }
+        AppendResponse { first, topic_offset, count, epoch, duplicate, end: self.end_offset, rest }
     }
 
     /// Applies an effect that [`StateMachine::evaluate`] has just returned for this state, without evaluating it again.
@@ -468,7 +473,10 @@ impl StateMachine {
     pub fn apply(&mut self, effect: &EntryEffect) -> Result<Response, DivergenceError> {
         if !effect.matches_evaluation(self) {
             let evaluated = self.evaluate(&effect.operation());
-            return Err(DivergenceError { logged: Box::new(effect.clone()), evaluated: Box::new(evaluated) });
+            return Err(DivergenceError {
+                logged_effect: Box::new(effect.clone()),
+                local_evaluation: Box::new(evaluated),
+            });
         }
         Ok(self.apply_unchecked(effect))
     }

@@ -6,7 +6,7 @@ use sequor_client::protocol::{ALPN_CLIENT, ALPN_PEER};
 use super::{WRONG_ROLE, health_probe::Canary, start};
 use crate::{
     harness::run_with_timeout,
-    raw_client::{ClientCert, CloseReason, closed, connect},
+    raw_client::{ClientCert, CloseReason, connect, wait_for_close},
 };
 
 /// TLS alert codes, from RFC 8446.
@@ -85,7 +85,7 @@ fn invalid_certificates_are_rejected() {
         ];
         for (case, alpn, client_cert, rejected) in cases {
             let close_reason = match connect(&cluster, leader, alpn, client_cert).await {
-                Ok(connection) => closed(&connection).await,
+                Ok(connection) => wait_for_close(&connection).await,
                 Err(close_reason) => close_reason,
             };
             match (&close_reason, rejected) {

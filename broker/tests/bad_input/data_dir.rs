@@ -40,7 +40,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Returns the test cases for invalid data directories. `original` is the intact directory; some cases corrupt a copy
 /// of it.
-fn cases(
+fn invalid_dir_cases(
     original: &Path,
     third: PathBuf,
     foreign: PathBuf,
@@ -151,7 +151,7 @@ fn broker_does_not_start_from_an_invalid_data_directory() {
         let original = temp_dir.path().join("kept");
         fs::rename(&data, &original).unwrap();
 
-        for (case, set_up, expected) in cases(&original, third_data, foreign) {
+        for (case, set_up, expected) in invalid_dir_cases(&original, third_data, foreign) {
             let held = set_up(&data);
             let error = cluster.restart(target).await.expect_err(case);
             drop(held);
@@ -221,7 +221,7 @@ fn remove(data: &Path) {
 async fn restart_and_catch_up(cluster: &Cluster, target: BrokerId, canary: &mut Canary) {
     cluster.restart(target).await.unwrap();
     canary.assert_served_after("the right directory").await;
-    let end = canary.end;
+    let end = canary.end_offset;
     let caught_up = cluster.wait_until("it to have the whole log", |statuses| {
         statuses.get(&target).is_some_and(|status| status.end.0 >= end)
     });

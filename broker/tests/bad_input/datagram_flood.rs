@@ -18,7 +18,7 @@ const GARBAGE: u32 = 20_000;
 const FIRST_PACKET_BYTES: usize = 1200;
 
 /// Returns the `n`th garbage datagram, which is the same in every run.
-fn garbage(n: u32) -> Vec<u8> {
+fn garbage_datagram(n: u32) -> Vec<u8> {
     let mut state = u64::from(n).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut byte = || {
         state ^= state << 13;
@@ -49,7 +49,7 @@ fn garbage(n: u32) -> Vec<u8> {
 fn flood(target: SocketAddr) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     for n in 0..GARBAGE {
-        socket.send_to(&garbage(n), target).unwrap();
+        socket.send_to(&garbage_datagram(n), target).unwrap();
     }
 }
 
@@ -58,7 +58,7 @@ fn garbage_flood_does_not_disturb_an_appending_client() {
     run_with_timeout(async {
         let cluster = start(1).await;
         let mut canary = Canary::new(&cluster).await;
-        let target = cluster.dir().brokers()[0].1.ip().unwrap();
+        let target = cluster.dir().brokers()[0].1.as_socket_addr().unwrap();
         let before = peak_virtual_bytes();
         let done = Arc::new(AtomicBool::new(false));
         let done_flag = Arc::clone(&done);
@@ -70,7 +70,7 @@ fn garbage_flood_does_not_disturb_an_appending_client() {
             canary.assert_served_after("some garbage").await;
         }
         flooding.join().unwrap();
-        assert!(canary.end > 0, "the client appended during the flood");
+        assert!(canary.end_offset > 0, "the client appended during the flood");
         canary.assert_served_after("all the garbage").await;
         assert!(peak_virtual_bytes() - before < RESERVED_BYTES_MAX);
         // A new client can still connect.

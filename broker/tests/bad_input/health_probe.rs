@@ -8,7 +8,7 @@ pub(crate) struct Canary {
     pub(crate) client: Client,
     pub(crate) producer: Producer,
     tail: Tail,
-    pub(crate) end: u64,
+    pub(crate) end_offset: u64,
 }
 
 impl Canary {
@@ -16,7 +16,7 @@ impl Canary {
         let client = Client::connect(&cluster.client_config()).await.unwrap();
         let producer = client.producer("good").open().await.unwrap();
         let tail = client.tail(Offset(0)).await.unwrap();
-        Self { client, producer, tail, end: 0 }
+        Self { client, producer, tail, end_offset: 0 }
     }
 
     /// Connects a new client and reads one record.
@@ -30,23 +30,23 @@ impl Canary {
         let value = format!("after {case}");
         let receipt = self.producer.append(Record::new(value.clone())).await;
         let receipt = receipt.unwrap_or_else(|error| panic!("after {case}: {error:?}"));
-        assert_eq!(receipt.first_offset, Offset(self.end), "after {case}");
-        self.end += 1;
+        assert_eq!(receipt.first_offset, Offset(self.end_offset), "after {case}");
+        self.end_offset += 1;
         let read = self.tail.recv().await.unwrap();
         assert_eq!((read.offset, read.value), (receipt.first_offset, Some(value.into())));
     }
 
     /// Skips a record that another producer has written.
-    pub(crate) async fn skip_one(&mut self) {
+    pub(crate) async fn skip_foreign_record(&mut self) {
         self.tail.recv().await.unwrap();
     }
 
     /// Reads the whole log again, and asserts that it has every record exactly once.
     pub(crate) async fn assert_nothing_lost(&self) {
         let mut tail = self.client.tail(Offset(0)).await.unwrap();
-        for offset in 0..self.end {
+        for offset in 0..self.end_offset {
             assert_eq!(tail.recv().await.unwrap().offset, Offset(offset));
         }
-        assert_eq!(self.client.end().await.unwrap().end, Offset(self.end));
+        assert_eq!(self.client.end().await.unwrap().end, Offset(self.end_offset));
     }
 }

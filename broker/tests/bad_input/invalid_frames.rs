@@ -11,26 +11,28 @@ use super::{
     HELLO, PROTOCOL, RESERVED_BYTES_MAX,
     health_probe::Canary,
     peak_virtual_bytes,
-    requests::{append, batch},
+    requests::{batch, encoded_append},
     start,
 };
 use crate::{
     harness::run_with_timeout,
     raw_client::{
-        CloseReason, Stream, bytes_of, client, closed, connect_with_hello, hello, request, with_header,
+        CloseReason, Stream, bytes_of, connect_as_client, connect_with_hello, hello, request, wait_for_close,
+        with_changed_header,
     },
 };
 
 /// Returns the undecodable streams: a name, the bytes, and whether the client then finishes the stream.
 fn broken_streams() -> Vec<(&'static str, Vec<u8>, bool)> {
-    let valid = append(batch(ProducerId(1)));
-    let with_length =
-        |length: u32| with_header(valid.clone(), |header| header[..4].copy_from_slice(&length.to_le_bytes()));
+    let valid = encoded_append(batch(ProducerId(1)));
+    let with_length = |length: u32| {
+        with_changed_header(valid.clone(), |header| header[..4].copy_from_slice(&length.to_le_bytes()))
+    };
     let mut corrupt = valid.clone();
     corrupt[20] ^= 1;
     vec![
         ("a frame that claims 4 GiB", with_length(u32::MAX), false),
-        ("a body that claims 4 GiB", with_header_body(&valid, u32::MAX), false),
+        ("a body that claims 4 GiB", with_body_length(&valid, u32::MAX), false),
         ("a frame that is shorter than its body", with_length(21), false),
         ("a frame with a bad checksum", corrupt, false),
         ("bytes that are not a frame", vec![0xff; 100], false),
@@ -39,7 +41,7 @@ fn broken_streams() -> Vec<(&'static str, Vec<u8>, bool)> {
     ]
 }
 
-fn with_header_body(frame: &[u8], body: u32) -> Vec<u8> {
+fn with_body_length(frame: &[u8], body: u32) -> Vec<u8> {
     let mut frame = frame.to_vec();
     frame[14..18].copy_from_slice(&body.to_le_bytes());
     frame
@@ -61,27 +63,27 @@ fn undecodable_stream_is_reset_and_other_streams_continue() {
                     stream.send.finish().unwrap();
                 }
                 assert_eq!(
-                    stream.next().await.unwrap_err(),
+                    stream.next_frame().await.unwrap_err(),
                     CloseReason::Reset(PROTOCOL),
                     "{kind:?}: {case}"
                 );
                 control.write(&request(1, &Request::GetStatus(GetStatusRequest))).await;
-                let status = control.response().await;
+                let status = control.next_response().await;
                 assert!(matches!(status, Response::GetStatus(_)), "the other streams stay open: {status:?}");
                 canary.assert_served_after(case).await;
             }
         }
         let (connection, mut control, _) = connect_with_hello(&cluster, leader).await;
-        control.write(&append(batch(ProducerId(1)))).await;
+        control.write(&encoded_append(batch(ProducerId(1)))).await;
         let rejection = Rejection::Unsupported { what: ProtocolFeature::Stream(StreamKind::Control as u8) };
         assert_eq!(
-            control.response().await,
+            control.next_response().await,
             Response::Rejected(rejection),
             "an append on the control stream"
         );
         let mut unknown = Stream::open(&connection, 9).await;
         let rejection = Rejection::Unsupported { what: ProtocolFeature::Stream(9) };
-        assert_eq!(unknown.response().await, Response::Rejected(rejection));
+        assert_eq!(unknown.next_response().await, Response::Rejected(rejection));
         canary.assert_served_after("a stream of an unknown kind").await;
         assert!(peak_virtual_bytes() - before < RESERVED_BYTES_MAX, "a false length reserves no memory");
         canary.assert_nothing_lost().await;
@@ -97,7 +99,7 @@ fn rejected_hellos(cluster: &Cluster) -> Vec<(&'static str, Vec<u8>, Option<Reje
     let own = cluster.dir().cluster();
     let other = ClusterId([9; 16]);
     let frame = encoded(valid.clone());
-    let huge = with_header(frame.clone(), |header| header[..4].fill(0xff));
+    let huge = with_changed_header(frame.clone(), |header| header[..4].fill(0xff));
     let closed = |code, reason: String| CloseReason::Closed(code, reason);
     let kind =
         Rejection::Unsupported { what: ProtocolFeature::Kind(Request::from(GetStatusRequest).opcode()) };
@@ -163,27 +165,27 @@ fn invalid_client_hellos_close_the_connection() {
         // Run more cases than there are connection slots, to prove that a rejected client leaks none.
         for _ in 0..2 {
             for (case, bytes, rejection, close_reason) in rejected_hellos(&cluster) {
-                let connection = client(&cluster, leader).await;
+                let connection = connect_as_client(&cluster, leader).await;
                 let mut control = Stream::open(&connection, StreamKind::Control as u8).await;
                 control.write(&bytes).await;
-                let response = control.next().await;
+                let response = control.next_frame().await;
                 match rejection {
                     Some(rejection) => {
-                        assert_eq!(response.unwrap().server_hello().unwrap_err(), rejection, "{case}");
+                        assert_eq!(response.unwrap().into_server_hello().unwrap_err(), rejection, "{case}");
                     }
                     None => assert_eq!(response.unwrap_err(), close_reason, "{case}"),
                 }
-                assert_eq!(closed(&connection).await, close_reason, "{case}");
+                assert_eq!(wait_for_close(&connection).await, close_reason, "{case}");
                 canary.assert_served_after(case).await;
             }
         }
         assert!(peak_virtual_bytes() - before < RESERVED_BYTES_MAX, "a false length reserves no memory");
         let timeline = Timeline([3; 16]);
-        let connection = client(&cluster, leader).await;
+        let connection = connect_as_client(&cluster, leader).await;
         let mut control = Stream::open(&connection, StreamKind::Control as u8).await;
         let other = ClientHello { timeline: Some(timeline), ..hello(&cluster) };
         control.write(&bytes_of(encode_client_hello(&other).unwrap())).await;
-        let rejected = control.next().await.unwrap().server_hello().unwrap_err();
+        let rejected = control.next_frame().await.unwrap().into_server_hello().unwrap_err();
         assert!(
             matches!(rejected, Rejection::TimelineMismatch { expected, .. } if expected == timeline),
             "{rejected:?}"

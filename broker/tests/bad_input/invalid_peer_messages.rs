@@ -18,11 +18,11 @@ use super::{
 };
 use crate::{
     harness::run_with_timeout,
-    raw_client::{CloseReason, closed, connect, connect_with_hello},
+    raw_client::{CloseReason, connect, connect_with_hello, wait_for_close},
 };
 
 /// Prefixes a message with its length.
-fn framed(message: &[u8]) -> Vec<u8> {
+fn with_length_prefix(message: &[u8]) -> Vec<u8> {
     [&u32::try_from(message.len()).unwrap().to_le_bytes()[..], message].concat()
 }
 
@@ -36,15 +36,15 @@ async fn connect_as(cluster: &Cluster, from: BrokerId, to: BrokerId) -> Connecti
 async fn valid_hello(cluster: &Cluster, of: BrokerId) -> PeerHello {
     let (_, _, server_hello) = connect_with_hello(cluster, of).await;
     PeerHello {
-        versions: PEER_VERSIONS,
+        protocol_versions: PEER_VERSIONS,
         cluster: server_hello.cluster,
         timeline: server_hello.timeline,
         broker: of,
         incarnation: server_hello.incarnation,
         boot_id: 0,
-        level: server_hello.level,
+        feature_level: server_hello.level,
         first_index: 1,
-        last: (0, 0, 0),
+        last_entry: (0, 0, 0),
     }
 }
 
@@ -61,7 +61,7 @@ fn invalid_hellos(valid: &PeerHello, other: BrokerId) -> Vec<(&'static str, Vec<
     let changed = |change: &dyn Fn(&mut PeerHello)| {
         let mut hello = valid.clone();
         change(&mut hello);
-        framed(&hello.encode())
+        with_length_prefix(&hello.encode())
     };
     let (cluster, timeline, incarnation) = (ClusterId([9; 16]), Timeline([9; 16]), Incarnation([0xff; 16]));
     let own = valid.broker;
@@ -69,7 +69,7 @@ fn invalid_hellos(valid: &PeerHello, other: BrokerId) -> Vec<(&'static str, Vec<
     vec![
         (
             "a newer version",
-            changed(&|hello| hello.versions = (PEER_VERSIONS.1 + 1, PEER_VERSIONS.1 + 2)),
+            changed(&|hello| hello.protocol_versions = (PEER_VERSIONS.1 + 1, PEER_VERSIONS.1 + 2)),
             HELLO,
             "the peer supports peer protocol versions 2 to 3, but this broker supports 1 to 1: upgrade the older broker"
                 .into(),
@@ -113,7 +113,7 @@ fn invalid_hellos(valid: &PeerHello, other: BrokerId) -> Vec<(&'static str, Vec<
         ),
         (
             "bytes that are not a hello",
-            framed(&[0xff; 40]),
+            with_length_prefix(&[0xff; 40]),
             PROTOCOL,
             "cannot decode the peer's hello: malformed peer message".into(),
         ),
@@ -128,7 +128,7 @@ fn invalid_hellos(valid: &PeerHello, other: BrokerId) -> Vec<(&'static str, Vec<
         ),
         (
             "half a hello",
-            framed(&valid.encode())[..20].to_vec(),
+            with_length_prefix(&valid.encode())[..20].to_vec(),
             PROTOCOL,
             format!("{prefix}: the peer's stream ended inside a message"),
         ),
@@ -137,16 +137,16 @@ fn invalid_hellos(valid: &PeerHello, other: BrokerId) -> Vec<(&'static str, Vec<
 }
 
 /// Returns a heartbeat response that has no effect.
-fn message(from: BrokerId, to: BrokerId) -> Vec<u8> {
+fn heartbeat_response(from: BrokerId, to: BrokerId) -> Vec<u8> {
     let mut raft = Message::default();
     raft.set_msg_type(MessageType::MsgHeartbeatResponse);
     (raft.from, raft.to, raft.term) = (from.0, to.0, 1);
     let message = PeerMessage {
         raft,
-        chain: 0,
+        prev_log_checksum: 0,
         log_time_ms: 0,
         wall_ms: 0,
-        level: 1,
+        feature_level: 1,
         scheduling_delay_ms: 0,
         has_readers: false,
     };
@@ -154,7 +154,7 @@ fn message(from: BrokerId, to: BrokerId) -> Vec<u8> {
 }
 
 /// Changes the header of a message without entries, and recomputes its checksum.
-fn changed(mut message: Vec<u8>, change: impl FnOnce(&mut [u8])) -> Vec<u8> {
+fn with_changed_header(mut message: Vec<u8>, change: impl FnOnce(&mut [u8])) -> Vec<u8> {
     change(&mut message);
     let crc = crc32fast::hash(&message[4..]);
     message[..4].copy_from_slice(&crc.to_le_bytes());
@@ -163,7 +163,7 @@ fn changed(mut message: Vec<u8>, change: impl FnOnce(&mut [u8])) -> Vec<u8> {
 
 /// Returns the invalid messages that follow a valid hello: a name, the bytes, and the expected close reason.
 fn invalid_messages(from: BrokerId, to: BrokerId) -> Vec<(&'static str, Vec<u8>, String)> {
-    let valid = message(from, to);
+    let valid = heartbeat_response(from, to);
     let prefix = "cannot decode a message from the peer";
     let possible = format!("it must be between 1 and {PEER_MESSAGE_BYTES_MAX}");
     let mut corrupt = valid.clone();
@@ -178,21 +178,25 @@ fn invalid_messages(from: BrokerId, to: BrokerId) -> Vec<(&'static str, Vec<u8>,
     vec![
         (
             "an unknown kind of message",
-            framed(&changed(valid.clone(), |m| m[4..6].copy_from_slice(&999_u16.to_le_bytes()))),
+            with_length_prefix(&with_changed_header(valid.clone(), |m| {
+                m[4..6].copy_from_slice(&999_u16.to_le_bytes());
+            })),
             format!(
                 "{prefix}: peer message kind 999 is not accepted: it is unknown, or not allowed between \
                  brokers"
             ),
         ),
-        ("a bad checksum", framed(&corrupt), checksum),
+        ("a bad checksum", with_length_prefix(&corrupt), checksum),
         (
             "more entries than bytes",
-            framed(&changed(valid.clone(), |m| m[12..16].copy_from_slice(&5_u32.to_le_bytes()))),
+            with_length_prefix(&with_changed_header(valid.clone(), |m| {
+                m[12..16].copy_from_slice(&5_u32.to_le_bytes());
+            })),
             format!("{prefix}: malformed peer message"),
         ),
         (
             "more entries than the limit",
-            framed(&changed(valid.clone(), |m| m[12..16].fill(0xff))),
+            with_length_prefix(&with_changed_header(valid.clone(), |m| m[12..16].fill(0xff))),
             format!("{prefix}: a peer message exceeds a size limit"),
         ),
         (
@@ -201,7 +205,11 @@ fn invalid_messages(from: BrokerId, to: BrokerId) -> Vec<(&'static str, Vec<u8>,
             format!("a peer message has a length of 4294967295 bytes; {possible}"),
         ),
         ("an empty message", vec![0; 4], format!("a peer message has a length of 0 bytes; {possible}")),
-        ("half a message", framed(&valid)[..50].to_vec(), "the peer's stream ended inside a message".into()),
+        (
+            "half a message",
+            with_length_prefix(&valid)[..50].to_vec(),
+            "the peer's stream ended inside a message".into(),
+        ),
     ]
 }
 
@@ -220,28 +228,29 @@ fn invalid_peer_messages_close_the_connection() {
         for (case, bytes, code, reason) in invalid_hellos(&valid, third) {
             let connection = connect_as(&cluster, from, leader).await;
             let _response = send_hello(&connection, &bytes).await;
-            assert_eq!(closed(&connection).await, CloseReason::Closed(code, reason), "{case}");
+            assert_eq!(wait_for_close(&connection).await, CloseReason::Closed(code, reason), "{case}");
             canary.assert_served_after(case).await;
         }
         let unknown = "the peer opened a stream of unknown kind 9; this broker supports only kinds 1 and 2: upgrade \
              the older broker";
         let known =
             invalid_messages(from, leader).into_iter().map(|(case, bytes, reason)| (case, 2, bytes, reason));
-        let unknown = ("an unknown lane", 9, framed(&message(from, leader)), unknown.to_owned());
+        let unknown =
+            ("an unknown lane", 9, with_length_prefix(&heartbeat_response(from, leader)), unknown.to_owned());
         for (case, lane_byte, bytes, reason) in known.chain([unknown]) {
             let connection = connect_as(&cluster, from, leader).await;
-            let _response = send_hello(&connection, &framed(&valid.encode())).await;
+            let _response = send_hello(&connection, &with_length_prefix(&valid.encode())).await;
             let mut lane = connection.open_uni().await.unwrap();
             lane.write_all(&[lane_byte]).await.unwrap();
             lane.write_all(&bytes).await.unwrap();
             lane.finish().unwrap();
-            assert_eq!(closed(&connection).await, CloseReason::Closed(PROTOCOL, reason), "{case}");
+            assert_eq!(wait_for_close(&connection).await, CloseReason::Closed(PROTOCOL, reason), "{case}");
             canary.assert_served_after(case).await;
         }
         assert!(peak_virtual_bytes() - before < RESERVED_BYTES_MAX, "a false length reserves no memory");
         // The real broker can reconnect, and catches up.
         cluster.heal();
-        let end = canary.end;
+        let end = canary.end_offset;
         let caught_up = cluster.wait_until("all to have the whole log", |statuses| {
             statuses.values().filter(|status| status.end.0 >= end).count() == 3
         });

@@ -13,7 +13,7 @@ use sequor_client::{
 use super::{health_probe::Canary, start};
 use crate::{
     harness::run_with_timeout,
-    raw_client::{Stream, connect_with_hello, request, with_header},
+    raw_client::{Stream, connect_with_hello, request, with_changed_header},
 };
 
 /// Returns a valid batch with one record.
@@ -24,7 +24,7 @@ pub(crate) fn batch(id: ProducerId) -> Vec<u8> {
 }
 
 /// Changes a batch, and recomputes its checksum.
-fn changed(mut batch: Vec<u8>, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+fn with_changed_batch(mut batch: Vec<u8>, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     change(&mut batch);
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&batch[..4]);
@@ -33,21 +33,21 @@ fn changed(mut batch: Vec<u8>, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     batch
 }
 
-fn append_of(batch: Vec<u8>) -> AppendRequest {
+fn append_request(batch: Vec<u8>) -> AppendRequest {
     AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch: batch.into() }
 }
 
-pub(crate) fn append(batch: Vec<u8>) -> Vec<u8> {
-    request(7, &Request::Append(append_of(batch)))
+pub(crate) fn encoded_append(batch: Vec<u8>) -> Vec<u8> {
+    request(7, &Request::Append(append_request(batch)))
 }
 
 /// Returns an append whose batch exceeds the limit, which the client library would not encode.
 fn oversized_append(id: ProducerId) -> Vec<u8> {
-    let mut frame = append(batch(id));
+    let mut frame = encoded_append(batch(id));
     let more = BATCH_BYTES_MAX + 1 - batch(id).len();
     frame.resize(frame.len() + more, 0);
     let length = u32::try_from(frame.len() - 4).unwrap();
-    with_header(frame, |header| header[..4].copy_from_slice(&length.to_le_bytes()))
+    with_changed_header(frame, |header| header[..4].copy_from_slice(&length.to_le_bytes()))
 }
 
 /// Removes the last byte of the last record.
@@ -58,13 +58,13 @@ fn truncate_last_record(batch: &mut Vec<u8>) {
 }
 
 /// Returns an open request for a name that starts with a zero byte, which the client library would not encode.
-fn reserved_name() -> Vec<u8> {
+fn open_with_reserved_name() -> Vec<u8> {
     let open =
         OpenProducerRequest { name: "!locks".into(), instance: Instance([2; 16]), expected_epoch: Epoch(0) };
     let mut frame = request(7, &Request::OpenProducer(open));
     let at = frame.iter().position(|byte| *byte == b'!').unwrap();
     frame[at] = 0;
-    with_header(frame, |_| ())
+    with_changed_header(frame, |_| ())
 }
 
 /// Returns the invalid requests: a name, the bytes, and the expected rejection.
@@ -78,7 +78,7 @@ fn rejected_requests(id: ProducerId) -> Vec<(&'static str, Vec<u8>, Rejection)> 
         bytes
     };
     let claimed = u32::from_le_bytes(corrupt[4..8].try_into().unwrap());
-    let actual = u32::from_le_bytes(changed(corrupt.clone(), |_| ())[4..8].try_into().unwrap());
+    let actual = u32::from_le_bytes(with_changed_batch(corrupt.clone(), |_| ())[4..8].try_into().unwrap());
     let limit = BATCH_BYTES_MAX as u64;
     vec![
         (
@@ -88,64 +88,72 @@ fn rejected_requests(id: ProducerId) -> Vec<(&'static str, Vec<u8>, Rejection)> 
         ),
         (
             "more records than a batch may have",
-            append(changed(valid(), |b| b[12..16].copy_from_slice(&65_537_u32.to_le_bytes()))),
+            encoded_append(with_changed_batch(valid(), |b| {
+                b[12..16].copy_from_slice(&65_537_u32.to_le_bytes());
+            })),
             Rejection::TooLarge { what: InvalidRequestPart::Records, found: 65_537, limit: 65_536 },
         ),
         (
             "no records",
-            append(changed(valid(), |b| b[12..16].fill(0))),
+            encoded_append(with_changed_batch(valid(), |b| b[12..16].fill(0))),
             malformed(InvalidRequestPart::Records),
         ),
         (
             "an unknown flag of a record",
-            append(changed(valid(), |b| b[64] = 0xff)),
+            encoded_append(with_changed_batch(valid(), |b| b[64] = 0xff)),
             unsupported(ProtocolFeature::Flags(0xff)),
         ),
         (
             "a record that ends early",
-            append(changed(valid(), truncate_last_record)),
+            encoded_append(with_changed_batch(valid(), truncate_last_record)),
             malformed(InvalidRequestPart::Records),
         ),
         (
             "a digest of other records",
-            append(changed(valid(), |b| b[48] ^= 1)),
+            encoded_append(with_changed_batch(valid(), |b| b[48] ^= 1)),
             malformed(InvalidRequestPart::Digest),
         ),
-        ("an empty batch", append(Vec::new()), malformed(InvalidRequestPart::Batch)),
-        ("a batch that is cut off", append(valid()[..70].to_vec()), malformed(InvalidRequestPart::Batch)),
+        ("an empty batch", encoded_append(Vec::new()), malformed(InvalidRequestPart::Batch)),
+        (
+            "a batch that is cut off",
+            encoded_append(valid()[..70].to_vec()),
+            malformed(InvalidRequestPart::Batch),
+        ),
         (
             "a bad checksum of a batch",
-            append(corrupt),
+            encoded_append(corrupt),
             Rejection::BadChecksum { what: InvalidRequestPart::Batch, expected: claimed, found: actual },
         ),
         (
             "an unknown batch format",
-            append(changed(valid(), |b| b[0] = 9)),
+            encoded_append(with_changed_batch(valid(), |b| b[0] = 9)),
             unsupported(ProtocolFeature::BatchFormat(9)),
         ),
         (
             "an unknown flag of a batch",
-            append(changed(valid(), |b| b[1] |= 0x80)),
+            encoded_append(with_changed_batch(valid(), |b| b[1] |= 0x80)),
             unsupported(ProtocolFeature::Flags(0x80)),
         ),
         (
             "an unknown codec",
-            append(changed(valid(), |b| b[2] = 77)),
+            encoded_append(with_changed_batch(valid(), |b| b[2] = 77)),
             unsupported(ProtocolFeature::Codec(77)),
         ),
         (
             "an unknown digest",
-            append(changed(valid(), |b| b[3] = 5)),
+            encoded_append(with_changed_batch(valid(), |b| b[3] = 5)),
             unsupported(ProtocolFeature::DigestHash(5)),
         ),
         (
             "an unknown kind of request",
-            with_header(append(valid()), |header| header[4..6].copy_from_slice(&0x7abc_u16.to_le_bytes())),
+            with_changed_header(encoded_append(valid()), |header| {
+                header[4..6].copy_from_slice(&0x7abc_u16.to_le_bytes());
+            }),
             unsupported(ProtocolFeature::Kind(0x7abc)),
         ),
         (
             "a response instead of a request",
-            with_header(request(7, &Request::GetEnd(GetEndRequest::now())), |header| {
+            with_changed_header(request(7, &Request::GetEnd(GetEndRequest::now())), |header| {
                 header[4..6].copy_from_slice(&0x8014_u16.to_le_bytes());
             }),
             unsupported(ProtocolFeature::Kind(0x8014)),
@@ -157,15 +165,15 @@ fn rejected_requests(id: ProducerId) -> Vec<(&'static str, Vec<u8>, Rejection)> 
         ),
         (
             "an append of a producer that was never opened",
-            append(batch(ProducerId(999))),
+            encoded_append(batch(ProducerId(999))),
             Rejection::UnknownProducer,
         ),
         (
             "a sequence far ahead",
-            append(changed(valid(), |b| b[32] = 5)),
+            encoded_append(with_changed_batch(valid(), |b| b[32] = 5)),
             Rejection::SequenceGap { expected: Sequence(0), found: Sequence(5) },
         ),
-        ("a reserved name", reserved_name(), malformed(InvalidRequestPart::Name)),
+        ("a reserved name", open_with_reserved_name(), malformed(InvalidRequestPart::Name)),
     ]
 }
 
@@ -180,10 +188,10 @@ fn invalid_requests_are_rejected_with_a_specific_error() {
         let open =
             OpenProducerRequest { name: "bad".into(), instance: Instance([1; 16]), expected_epoch: Epoch(0) };
         stream.write(&request(1, &Request::OpenProducer(open))).await;
-        let Response::OpenProducer(opened) = stream.response().await else { panic!("not opened") };
+        let Response::OpenProducer(opened) = stream.next_response().await else { panic!("not opened") };
         for (case, bytes, rejection) in rejected_requests(opened.id) {
             stream.write(&bytes).await;
-            assert_eq!(stream.response().await, Response::Rejected(rejection), "{case}");
+            assert_eq!(stream.next_response().await, Response::Rejected(rejection), "{case}");
             canary.assert_served_after(case).await;
         }
         canary.assert_nothing_lost().await;
@@ -201,10 +209,10 @@ fn subscription_beyond_the_end_offset_is_rejected() {
         for requested in [1, 1 << 40, u64::MAX].map(Offset) {
             let mut stream = Stream::open(&connection, StreamKind::Subscription as u8).await;
             stream.write(&request(1, &Request::Subscribe(SubscribeRequest::all(requested)))).await;
-            let Response::Rejected(rejection) = stream.response().await else {
+            let Response::Rejected(rejection) = stream.next_response().await else {
                 panic!("{requested} is not there")
             };
-            let (first, end) = (Offset(0), Offset(canary.end));
+            let (first, end) = (Offset(0), Offset(canary.end_offset));
             assert_eq!(rejection, Rejection::OffsetOutOfRange { requested, first, end, topic: None });
             assert_eq!(
                 rejection.to_string(),
@@ -246,7 +254,7 @@ fn library_rejects_oversized_records_and_accepts_any_timestamp() {
             let receipt = canary.producer.append(record).await.unwrap();
             let mut tail = canary.client.tail(receipt.first_offset).await.unwrap();
             assert_eq!(tail.recv().await.unwrap().timestamp, timestamp);
-            canary.end += 1;
+            canary.end_offset += 1;
         }
         canary.assert_nothing_lost().await;
         cluster.stop().await.unwrap();
@@ -268,12 +276,12 @@ fn followers_redirect_and_a_leader_without_quorum_times_out() {
         );
         for (kind, query) in [
             (StreamKind::Requests, Request::GetEnd(GetEndRequest::now())),
-            (StreamKind::Requests, Request::Append(append_of(batch(ProducerId(1))))),
+            (StreamKind::Requests, Request::Append(append_request(batch(ProducerId(1))))),
             (StreamKind::Subscription, Request::Subscribe(SubscribeRequest::all(Offset(0)))),
         ] {
             let mut stream = Stream::open(&connection, kind as u8).await;
             stream.write(&request(1, &query)).await;
-            assert_eq!(stream.response().await, Response::Rejected(rejection.clone()), "{query:?}");
+            assert_eq!(stream.next_response().await, Response::Rejected(rejection.clone()), "{query:?}");
             canary.assert_served_after("a request to a follower").await;
         }
 
@@ -297,9 +305,9 @@ fn followers_redirect_and_a_leader_without_quorum_times_out() {
         }
         // The next sequence number resolves the outcome. The record is written at most once.
         let producer = canary.client.producer("hasty").open().await.unwrap();
-        canary.end += producer.initial_state().next.0;
+        canary.end_offset += producer.initial_state().next.0;
         if producer.initial_state().next == Sequence(1) {
-            canary.skip_one().await;
+            canary.skip_foreign_record().await;
         }
         canary.assert_served_after("no quorum").await;
         canary.assert_nothing_lost().await;

@@ -25,8 +25,8 @@ use super::{BUSY, CONNECTIONS_MAX, TOO_SLOW, health_probe::Canary, start};
 use crate::{
     harness::run_with_timeout,
     raw_client::{
-        CloseReason, Stream, bytes_of, client, client_config, closed, connect, connect_with_hello, dial,
-        hello,
+        CloseReason, Stream, bytes_of, client_config, connect, connect_as_client, connect_with_hello, dial,
+        hello, wait_for_close,
     },
 };
 
@@ -50,7 +50,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 struct RetryOnlySocket {
     inner: Arc<dyn AsyncUdpSocket>,
-    mute: AtomicBool,
+    is_muted: AtomicBool,
 }
 
 impl RetryOnlySocket {
@@ -58,7 +58,7 @@ impl RetryOnlySocket {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.set_nonblocking(true).unwrap();
         let inner = TokioRuntime.wrap_udp_socket(socket).unwrap();
-        Arc::new(Self { inner, mute: AtomicBool::new(false) })
+        Arc::new(Self { inner, is_muted: AtomicBool::new(false) })
     }
 }
 
@@ -68,7 +68,7 @@ impl AsyncUdpSocket for RetryOnlySocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.mute.load(Ordering::Relaxed) { Ok(()) } else { self.inner.try_send(transmit) }
+        if self.is_muted.load(Ordering::Relaxed) { Ok(()) } else { self.inner.try_send(transmit) }
     }
 
     fn poll_recv(
@@ -128,7 +128,7 @@ fn stalled_handshakes_time_out_and_release_their_slots() {
         assert_eq!(u64::from(close.error_code), 2, "rejected, because all slots are in use: {close}");
 
         // Stop the stalled handshakes from retransmitting, which would start them again.
-        retry_only.mute.store(true, Ordering::Relaxed);
+        retry_only.is_muted.store(true, Ordering::Relaxed);
         let start = Instant::now();
         while let Err(rejected) = handshake(&new_client, &cluster).await {
             assert!(
@@ -176,19 +176,19 @@ fn connections_without_a_hello_time_out_and_release_their_slots() {
                 silent.push((connection, stream));
             }
             let too_many = CloseReason::Closed(BUSY, "too many clients are connected".into());
-            assert_eq!(closed(&silent_client().await).await, too_many);
+            assert_eq!(wait_for_close(&silent_client().await).await, too_many);
             // Administrators can still connect to investigate.
             let mut administrators = Vec::new();
             for _ in 0..ADMIN_EXTRA_SLOTS {
                 administrators.push(connect_with_hello(&cluster, BROKER).await);
             }
-            assert_eq!(closed(&client(&cluster, BROKER).await).await, too_many);
+            assert_eq!(wait_for_close(&connect_as_client(&cluster, BROKER).await).await, too_many);
             drop(administrators);
             canary.assert_served_after("silence").await;
             for (connection, _stream) in silent {
                 let reason = "the client did not complete the handshake within 5 seconds".to_owned();
                 assert_eq!(
-                    closed(&connection).await,
+                    wait_for_close(&connection).await,
                     CloseReason::Closed(TOO_SLOW, reason),
                     "in round {round}"
                 );

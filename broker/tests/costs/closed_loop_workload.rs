@@ -30,9 +30,9 @@ const KEYS: u64 = 10_000;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Load {
     /// Number of records per append, or `None` for a workload of puts.
-    pub(crate) batch: Option<usize>,
+    pub(crate) records_per_append: Option<usize>,
     /// Number of requests in flight.
-    pub(crate) in_flight: usize,
+    pub(crate) requests_in_flight: usize,
     /// Size of a value in bytes.
     pub(crate) value_bytes: usize,
 }
@@ -41,12 +41,12 @@ pub(crate) struct Load {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Costs {
     /// Raft entries per workload cycle.
-    pub(crate) entries: f64,
+    pub(crate) entries_per_cycle: f64,
     /// The leader's disk syncs per workload cycle.
-    pub(crate) syncs_leader: f64,
-    pub(crate) syncs_follower: f64,
+    pub(crate) leader_syncs_per_cycle: f64,
+    pub(crate) follower_syncs_per_cycle: f64,
     /// Blocks per cycle on the leader.
-    pub(crate) blocks: f64,
+    pub(crate) blocks_per_cycle: f64,
     /// Messages per cycle to both followers together, including heartbeats.
     pub(crate) messages_from_leader: f64,
     /// Messages per cycle from both followers together.
@@ -56,52 +56,52 @@ pub(crate) struct Costs {
     /// Bytes that the brokers send each other, per payload byte.
     pub(crate) peer_bytes_per_byte: f64,
     /// Allocations of the core per request.
-    pub(crate) allocations_leader: f64,
-    pub(crate) allocations_follower: f64,
+    pub(crate) leader_allocations: f64,
+    pub(crate) follower_allocations: f64,
 }
 
 impl Costs {
     pub(crate) fn named_values(&self) -> [(&'static str, f64); 10] {
         [
-            ("entries per cycle", self.entries),
-            ("syncs of the leader per cycle", self.syncs_leader),
-            ("syncs of a follower per cycle", self.syncs_follower),
-            ("blocks per cycle", self.blocks),
+            ("entries per cycle", self.entries_per_cycle),
+            ("syncs of the leader per cycle", self.leader_syncs_per_cycle),
+            ("syncs of a follower per cycle", self.follower_syncs_per_cycle),
+            ("blocks per cycle", self.blocks_per_cycle),
             ("messages of the leader per cycle", self.messages_from_leader),
             ("messages of the followers per cycle", self.messages_from_followers),
             ("log bytes per payload byte", self.log_bytes_per_byte),
             ("peer bytes per payload byte", self.peer_bytes_per_byte),
-            ("allocations of the leader per request", self.allocations_leader),
-            ("allocations of a follower per request", self.allocations_follower),
+            ("allocations of the leader per request", self.leader_allocations),
+            ("allocations of a follower per request", self.follower_allocations),
         ]
     }
 }
 
 impl Load {
     /// Returns the payload of one request, in bytes.
-    fn bytes(&self) -> usize {
-        self.batch.unwrap_or(1) * self.value_bytes
+    fn request_payload_bytes(&self) -> usize {
+        self.records_per_append.unwrap_or(1) * self.value_bytes
     }
 
     /// Returns the number of cycles to measure.
-    fn cycles(&self) -> usize {
-        (PAYLOAD_BYTES / (self.in_flight * self.bytes())).clamp(CYCLES.0, CYCLES.1)
+    fn measured_cycles(&self) -> usize {
+        (PAYLOAD_BYTES / (self.requests_in_flight * self.request_payload_bytes())).clamp(CYCLES.0, CYCLES.1)
     }
 }
 
 /// Runs a workload until it is steady, and then measures it.
 pub(crate) fn measure(load: Load) -> Costs {
-    measure_after(load, load.cycles() / 2)
+    measure_after_warm_up(load, load.measured_cycles() / 2)
 }
 
 /// Runs `warm_up` cycles of a workload, and then measures it.
-pub(crate) fn measure_after(load: Load, warm_up: usize) -> Costs {
+pub(crate) fn measure_after_warm_up(load: Load, warm_up: usize) -> Costs {
     let mut closed_loop = ClosedLoop::start(load);
-    (0..warm_up).for_each(|_| closed_loop.cycle());
+    (0..warm_up).for_each(|_| closed_loop.run_cycle());
     let before = closed_loop.counters();
     closed_loop.totals = Totals::default();
-    (0..load.cycles()).for_each(|_| closed_loop.cycle());
-    closed_loop.costs(&before)
+    (0..load.measured_cycles()).for_each(|_| closed_loop.run_cycle());
+    closed_loop.costs_since(&before)
 }
 
 /// Cost counters, summed over the workload cycles so far.
@@ -121,22 +121,22 @@ struct ClosedLoop {
     /// The messages in flight: sender, receiver, message.
     messages: VecDeque<(usize, usize, PeerMessage)>,
     producer: ProducerId,
-    next: u64,
-    last_id: u64,
-    responses: usize,
+    next_sequence: u64,
+    last_request_id: u64,
+    response_count: usize,
     /// The encoded responses, as a stream's writer would buffer them.
-    responses_ready: frame::WriteBuffer,
+    encoded_responses: frame::WriteBuffer,
     totals: Totals,
 }
 
 impl ClosedLoop {
     fn start(load: Load) -> Self {
         let mut cluster = ManualCluster::with_leader();
-        let producer = cluster.open("load");
+        let producer = cluster.open_producer("load");
         let ManualCluster { now, cores, write_tasks, .. } = cluster;
         let totals = Totals::default();
-        let (messages, responses, responses_ready) = Default::default();
-        let (next, last_id) = (0, 1000);
+        let (messages, response_count, encoded_responses) = Default::default();
+        let (next_sequence, last_request_id) = (0, 1000);
         Self {
             load,
             now,
@@ -144,10 +144,10 @@ impl ClosedLoop {
             write_tasks,
             messages,
             producer,
-            next,
-            last_id,
-            responses,
-            responses_ready,
+            next_sequence,
+            last_request_id,
+            response_count,
+            encoded_responses,
             totals,
         }
     }
@@ -157,9 +157,9 @@ impl ClosedLoop {
     }
 
     /// Sends one round of requests, and runs the cluster until all responses have arrived.
-    fn cycle(&mut self) {
+    fn run_cycle(&mut self) {
         self.now = self.now + CYCLE_US;
-        let requests = self.requests();
+        let requests = self.next_requests();
         let now = self.now;
         self.with_core_and_iterate(0, |core| {
             for (id, request) in requests {
@@ -172,9 +172,9 @@ impl ClosedLoop {
                 );
             }
         });
-        self.responses = 0;
-        while self.responses < self.load.in_flight {
-            assert!(self.step(), "the loop is stuck after {} responses", self.responses);
+        self.response_count = 0;
+        while self.response_count < self.load.requests_in_flight {
+            assert!(self.step(), "the loop is stuck after {} responses", self.response_count);
         }
         while self.step() {}
         for broker in 0..BROKERS {
@@ -193,12 +193,12 @@ impl ClosedLoop {
         let is_idle = in_flight_messages.is_empty() && write_tasks.iter().all(Option::is_none);
         let now = self.now;
         for (from, to, message) in in_flight_messages {
-            self.with_core(to, |core| core.handle_peer(now, BrokerId(from as u64 + 1), message));
+            self.with_core(to, |core| core.handle_peer_message(now, BrokerId(from as u64 + 1), message));
         }
         for (broker, write_task) in write_tasks.into_iter().enumerate() {
             if let Some(write_task) = write_task {
                 let done = write_task.run().unwrap();
-                self.with_core(broker, |core| core.handle_synced(now, done));
+                self.with_core(broker, |core| core.handle_write_completion(now, done));
             }
         }
         (0..BROKERS).for_each(|broker| self.with_core_and_iterate(broker, |_| {}));
@@ -206,26 +206,26 @@ impl ClosedLoop {
     }
 
     /// Builds the next requests, outside the allocation count.
-    fn requests(&mut self) -> Vec<(RequestId, Request)> {
-        let Load { batch, in_flight, value_bytes } = self.load;
+    fn next_requests(&mut self) -> Vec<(RequestId, Request)> {
+        let Load { records_per_append, requests_in_flight, value_bytes } = self.load;
         let value = vec![0x5a; value_bytes];
-        let settled = Sequence(self.next);
+        let settled = Sequence(self.next_sequence);
         let make = |_| {
-            self.last_id += 1;
-            let request = match batch {
-                Some(batch) => self.append(batch, &value, settled),
-                None => put(self.last_id, value.clone().into()),
+            self.last_request_id += 1;
+            let request = match records_per_append {
+                Some(records_per_append) => self.append_request(records_per_append, &value, settled),
+                None => put_request(self.last_request_id, value.clone().into()),
             };
-            (RequestId(self.last_id), request)
+            (RequestId(self.last_request_id), request)
         };
-        (0..in_flight).map(make).collect()
+        (0..requests_in_flight).map(make).collect()
     }
 
-    fn append(&mut self, batch: usize, value: &[u8], settled: Sequence) -> Request {
+    fn append_request(&mut self, batch: usize, value: &[u8], settled: Sequence) -> Request {
         let mut builder = BatchBuilder::new();
         (0..batch).for_each(|_| builder.push_value(None, value, 1).unwrap());
-        let batch_bytes: Bytes = builder.seal(self.producer, Epoch(1), Sequence(self.next));
-        self.next += batch as u64;
+        let batch_bytes: Bytes = builder.seal(self.producer, Epoch(1), Sequence(self.next_sequence));
+        self.next_sequence += batch as u64;
         AppendRequest { acks: Acks::Quorum, first_unacked: settled, batch: batch_bytes }.into()
     }
 
@@ -246,16 +246,16 @@ impl ClosedLoop {
             }
         });
         let core = &mut self.cores[broker];
-        assert!(core.halted().is_none(), "{:?}", core.halted());
-        let mut output = (Vec::with_capacity(16), Vec::with_capacity(self.load.in_flight));
+        assert!(core.halt_reason().is_none(), "{:?}", core.halt_reason());
+        let mut output = (Vec::with_capacity(16), Vec::with_capacity(self.load.requests_in_flight));
         let (messages, responses) = (&mut output.0, &mut output.1);
         // Encode the output, as the broker's event loop does.
         let encoding = count_allocations(|| {
-            while let Some((to, message)) = core.poll_peer() {
+            while let Some((to, message)) = core.poll_peer_message() {
                 messages.push((to, message.encode(), message));
             }
-            while let Some(reply) = core.poll_reply() {
-                frame::put_response(&mut self.responses_ready, reply.caller.id, &reply.response).unwrap();
+            while let Some(reply) = core.poll_response() {
+                frame::put_response(&mut self.encoded_responses, reply.caller.id, &reply.response).unwrap();
                 responses.push(reply.response);
             }
         });
@@ -267,10 +267,10 @@ impl ClosedLoop {
         }
         for response in output.1 {
             assert!(matches!(response, Response::Append(_) | Response::Txn(_)), "{response:?}");
-            self.responses += 1;
+            self.response_count += 1;
         }
-        self.responses_ready.take();
-        while let Some(task) = core.poll_preallocate(now) {
+        self.encoded_responses.take_chunks();
+        while let Some(task) = core.poll_preallocate_task(now) {
             core.handle_preallocated(now, task.run().unwrap());
         }
         let mut write_task = None;
@@ -282,33 +282,33 @@ impl ClosedLoop {
     }
 
     #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
-    fn costs(&self, before: &[BrokerCounters]) -> Costs {
+    fn costs_since(&self, before: &[BrokerCounters]) -> Costs {
         let after = self.counters();
         let grown =
             |broker: usize, of: fn(&BrokerCounters) -> u64| (of(&after[broker]) - of(&before[broker])) as f64;
-        let cycles = self.load.cycles() as f64;
-        let requests = cycles * self.load.in_flight as f64;
-        let payload = requests * self.load.bytes() as f64;
+        let cycles = self.load.measured_cycles() as f64;
+        let requests = cycles * self.load.requests_in_flight as f64;
+        let payload = requests * self.load.request_payload_bytes() as f64;
         let Totals { allocations, messages, peer_bytes } = &self.totals;
         let followers = |of: &[u64; BROKERS]| of[1..].iter().sum::<u64>() as f64;
         let syncs = |broker| grown(broker, |counters| counters.log_syncs + counters.vote_syncs) / cycles;
         Costs {
-            entries: grown(0, |counters| counters.proposals) / cycles,
-            syncs_leader: syncs(0),
-            syncs_follower: f64::midpoint(syncs(1), syncs(2)),
-            blocks: grown(0, |counters| counters.blocks) / cycles,
+            entries_per_cycle: grown(0, |counters| counters.proposals) / cycles,
+            leader_syncs_per_cycle: syncs(0),
+            follower_syncs_per_cycle: f64::midpoint(syncs(1), syncs(2)),
+            blocks_per_cycle: grown(0, |counters| counters.blocks) / cycles,
             messages_from_leader: messages[0] as f64 / cycles,
             messages_from_followers: followers(messages) / cycles,
             log_bytes_per_byte: grown(0, |counters| counters.block_bytes) / payload,
             peer_bytes_per_byte: *peer_bytes as f64 / payload,
-            allocations_leader: allocations[0] as f64 / requests,
-            allocations_follower: followers(allocations) / 2.0 / requests,
+            leader_allocations: allocations[0] as f64 / requests,
+            follower_allocations: followers(allocations) / 2.0 / requests,
         }
     }
 }
 
 /// Returns a single put, as `Kv::put` sends it.
-fn put(number: u64, value: Bytes) -> Request {
+fn put_request(number: u64, value: Bytes) -> Request {
     let key = format!("key/{:08}", number % KEYS);
     let mut id = [0; 16];
     id[..8].copy_from_slice(&number.to_le_bytes());

@@ -32,85 +32,85 @@ struct Baseline {
     costs: Costs,
 }
 
-/// Returns a workload with `in_flight` appends of `batch` records of 128 bytes.
-const fn load(batch: usize, in_flight: usize) -> Load {
-    Load { batch: Some(batch), in_flight, value_bytes: 128 }
+/// Returns a workload with `requests_in_flight` appends of `batch` records of 128 bytes.
+const fn load(batch: usize, requests_in_flight: usize) -> Load {
+    Load { records_per_append: Some(batch), requests_in_flight, value_bytes: 128 }
 }
 
 const BASELINES: [Baseline; 5] = [
     Baseline {
         load: load(1, 1),
         costs: Costs {
-            entries: 1.0,
-            syncs_leader: 1.0,
-            syncs_follower: 1.0,
-            blocks: 1.0,
+            entries_per_cycle: 1.0,
+            leader_syncs_per_cycle: 1.0,
+            follower_syncs_per_cycle: 1.0,
+            blocks_per_cycle: 1.0,
             messages_from_leader: 2.035,
             messages_from_followers: 2.035,
             log_bytes_per_byte: 4.0,
             peer_bytes_per_byte: 7.791,
-            allocations_leader: 28.133,
-            allocations_follower: 14.107,
+            leader_allocations: 28.133,
+            follower_allocations: 14.107,
         },
     },
     Baseline {
         load: load(1, 256),
         costs: Costs {
-            entries: 1.0,
-            syncs_leader: 1.0,
-            syncs_follower: 1.0,
-            blocks: 1.0,
+            entries_per_cycle: 1.0,
+            leader_syncs_per_cycle: 1.0,
+            follower_syncs_per_cycle: 1.0,
+            blocks_per_cycle: 1.0,
             messages_from_leader: 2.035,
             messages_from_followers: 2.035,
             log_bytes_per_byte: 1.875,
             peer_bytes_per_byte: 3.75,
-            allocations_leader: 0.207,
-            allocations_follower: 0.056,
+            leader_allocations: 0.207,
+            follower_allocations: 0.056,
         },
     },
     Baseline {
         load: load(100, 16),
         costs: Costs {
-            entries: 1.0,
-            syncs_leader: 1.049,
-            syncs_follower: 1.049,
-            blocks: 1.0,
+            entries_per_cycle: 1.0,
+            leader_syncs_per_cycle: 1.049,
+            follower_syncs_per_cycle: 1.049,
+            blocks_per_cycle: 1.0,
             messages_from_leader: 2.049,
             messages_from_followers: 2.049,
             log_bytes_per_byte: 1.0325,
             peer_bytes_per_byte: 2.063,
-            allocations_leader: 2.403,
-            allocations_follower: 0.927,
+            leader_allocations: 2.403,
+            follower_allocations: 0.927,
         },
     },
     Baseline {
         load: load(1000, 4),
         costs: Costs {
-            entries: 1.0,
-            syncs_leader: 1.15,
-            syncs_follower: 1.15,
-            blocks: 1.0,
+            entries_per_cycle: 1.0,
+            leader_syncs_per_cycle: 1.15,
+            follower_syncs_per_cycle: 1.15,
+            blocks_per_cycle: 1.0,
             messages_from_leader: 2.05,
             messages_from_followers: 2.05,
             log_bytes_per_byte: 1.025,
             peer_bytes_per_byte: 2.0492,
-            allocations_leader: 9.206,
-            allocations_follower: 4.088,
+            leader_allocations: 9.206,
+            follower_allocations: 4.088,
         },
     },
     Baseline {
-        load: Load { batch: None, in_flight: 256, value_bytes: 256 },
+        load: Load { records_per_append: None, requests_in_flight: 256, value_bytes: 256 },
         costs: Costs {
-            entries: 1.0,
-            syncs_leader: 1.0195,
-            syncs_follower: 1.0195,
-            blocks: 1.0,
+            entries_per_cycle: 1.0,
+            leader_syncs_per_cycle: 1.0195,
+            follower_syncs_per_cycle: 1.0195,
+            blocks_per_cycle: 1.0,
             messages_from_leader: 2.035,
             messages_from_followers: 2.035,
             log_bytes_per_byte: 1.297,
             peer_bytes_per_byte: 2.586,
-            allocations_leader: 27.0,
-            allocations_follower: 12.396,
+            leader_allocations: 27.0,
+            follower_allocations: 12.396,
         },
     },
 ];
@@ -122,8 +122,10 @@ fn commit_costs_match_the_baselines() {
         let found = measure(*load);
         println!("{load:?}\n{found:#?}");
         for ((name, baseline), (_, found)) in costs.named_values().into_iter().zip(found.named_values()) {
-            let what = load.batch.map_or_else(|| "a key".to_owned(), |batch| format!("{batch} records"));
-            let at = format!("{what} x {}: {name}", load.in_flight);
+            let what = load
+                .records_per_append
+                .map_or_else(|| "a key".to_owned(), |batch| format!("{batch} records"));
+            let at = format!("{what} x {}: {name}", load.requests_in_flight);
             if found > baseline * (1.0 + TOLERANCE) {
                 deviations.push(format!("{at} is worse: {found:.3} instead of {baseline:.3}"));
             } else if found < baseline * (1.0 - TOLERANCE) {
@@ -144,7 +146,7 @@ fn measurements_are_deterministic() {
 #[test]
 fn the_costs_of_a_cycle_do_not_grow_with_the_log() {
     // Compare with a much longer warm-up: state about earlier cycles must not add to the cost of each cycle.
-    let (early, late) = (measure(load(4, 8)), closed_loop_workload::measure_after(load(4, 8), 2000));
+    let (early, late) = (measure(load(4, 8)), closed_loop_workload::measure_after_warm_up(load(4, 8), 2000));
     for ((name, early), (_, late)) in early.named_values().into_iter().zip(late.named_values()) {
         assert!((late - early).abs() <= early * 0.05, "{name}: {early:.3} at first, {late:.3} later");
     }

@@ -24,7 +24,7 @@ const SEED_PREFIX: &str = "seed-";
 fn targets() -> Vec<sequor_wal::fuzz::WalFuzzTarget> {
     let parts = [sequor_client::fuzz::TARGETS, sequor_wal::fuzz::TARGETS, sequor_broker::fuzz::TARGETS];
     let mut targets = parts.concat();
-    targets.push(("broker_limits", sequor_sim::fuzz::limits));
+    targets.push(("broker_limits", sequor_sim::fuzz::fuzz_limits));
     targets
 }
 
@@ -62,7 +62,7 @@ fn no_corpus_input_panics() {
 fn committed_seeds_match_the_current_encoding() {
     let write = std::env::var("SEQUOR_CORPUS").is_ok_and(|value| value == "write");
     let mut generated = BTreeSet::new();
-    for (target, name, bytes) in seeds::all() {
+    for (target, name, bytes) in seeds::all_seeds() {
         let path = fuzz_dir().join("corpus").join(target).join(format!("{SEED_PREFIX}{name}"));
         if write {
             fs::create_dir_all(path.parent().unwrap()).unwrap();

@@ -10,16 +10,16 @@ use sequor_client::protocol::{
 };
 use sequor_state::entry_effects;
 use sequor_wal::{
-    Checkpoint, Disk, FileSection, IoPriority, chain_start, disk::memory::MemoryDisk,
+    Checkpoint, Disk, FileSection, IoPriority, disk::memory::MemoryDisk, initial_chained_crc,
     sections_file::MultiSectionFile,
 };
 
-use crate::manual_cluster::{CLUSTER, ManualCluster, append, genesis};
+use crate::manual_cluster::{CLUSTER, ManualCluster, append_request, genesis};
 
 /// A seed input for fuzzing: the target, the input's name, and its bytes.
 pub(crate) type Seed = (&'static str, String, Vec<u8>);
 
-pub(crate) fn all() -> Vec<Seed> {
+pub(crate) fn all_seeds() -> Vec<Seed> {
     let mut seeds: Vec<Seed> = sequor_wal::fuzz::seeds()
         .into_iter()
         .map(|(target, name, bytes)| (target, name.to_owned(), bytes))
@@ -33,7 +33,7 @@ pub(crate) fn all() -> Vec<Seed> {
 }
 
 /// Returns the files in `client/tests/golden`, decoded, by name.
-fn golden() -> BTreeMap<String, Vec<u8>> {
+fn golden_files() -> BTreeMap<String, Vec<u8>> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/tests/golden");
     let files = fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
     let bytes = |path: &Path| {
@@ -45,13 +45,13 @@ fn golden() -> BTreeMap<String, Vec<u8>> {
 
 /// Returns seeds for frames, batches, and responses to a client with writes in flight.
 fn wire_seeds() -> Vec<Seed> {
-    let golden = golden();
+    let golden = golden_files();
     let mut seeds = Vec::new();
     for (name, bytes) in &golden {
         let target = if name.starts_with("batch") { "client_batch" } else { "client_frames" };
         seeds.push((target, name.clone(), bytes.clone()));
         if name.starts_with("response-") {
-            seeds.push(("client_session", name.clone(), conversation(&golden, bytes)));
+            seeds.push(("client_session", name.clone(), client_script(&golden, bytes)));
         }
     }
     let stream: Vec<u8> = ["client-hello", "request-open", "request-append", "request-end"]
@@ -65,7 +65,7 @@ fn wire_seeds() -> Vec<Seed> {
 
 /// Returns a script in which a client connects, opens its producer and its session, tails the log, and twice appends
 /// and receives `response`.
-fn conversation(golden: &BTreeMap<String, Vec<u8>>, response: &[u8]) -> Vec<u8> {
+fn client_script(golden: &BTreeMap<String, Vec<u8>>, response: &[u8]) -> Vec<u8> {
     const CONNECT: u8 = 4;
     const TIME: u8 = 1 | 4 << 3;
     let response_op =
@@ -88,11 +88,11 @@ fn peer_seeds() -> Vec<Seed> {
     let mut cluster = ManualCluster::start();
     let mut recorded: Vec<(u64, PeerMessage)> = Vec::new();
     elect(&mut cluster, &mut recorded);
-    let id = cluster.open("name");
+    let id = cluster.open_producer("name");
     let requests = [
-        append(id, 0, "one"),
-        append(id, 1, "two"),
-        append(id, 1, "two"),
+        append_request(id, 0, "one"),
+        append_request(id, 1, "two"),
+        append_request(id, 1, "two"),
         Request::Resolve(ResolveRequest {
             producer: id,
             epoch: Epoch(1),
@@ -109,7 +109,7 @@ fn peer_seeds() -> Vec<Seed> {
     ];
     for request in requests {
         cluster.send(request);
-        settle(&mut cluster, &mut recorded);
+        record_until_idle(&mut cluster, &mut recorded);
     }
     let mut seeds = Vec::new();
     let mut kinds = BTreeMap::new();
@@ -122,19 +122,19 @@ fn peer_seeds() -> Vec<Seed> {
     }
     for (name, lane, byte) in [("urgent", PeerStreamKind::Urgent, 1), ("bulk", PeerStreamKind::Bulk, 2)] {
         let messages = recorded.iter().filter(|(_, message)| message.stream_kind() == lane).take(6);
-        let stream = messages.flat_map(|(_, message)| framed(&message.encode().concat()));
+        let stream = messages.flat_map(|(_, message)| with_length_prefix(&message.encode().concat()));
         seeds.push(("broker_peer_stream", name.into(), [6, byte].into_iter().chain(stream).collect()));
     }
     let hello = cluster.cores[0].peer_hello(7).encode();
-    seeds.push(("broker_peer_stream", "hello".into(), [&[40, 1][..], &framed(&hello)].concat()));
+    seeds.push(("broker_peer_stream", "hello".into(), [&[40, 1][..], &with_length_prefix(&hello)].concat()));
 
     let follower = recorded.iter().filter(|(to, _)| *to == 2);
-    let follower = follower.flat_map(|(_, message)| op(0, &message.encode().concat()));
+    let follower = follower.flat_map(|(_, message)| encode_op(0, &message.encode().concat()));
     seeds.push(("broker_core", "follower".into(), follower.collect()));
-    seeds.push(("broker_core", "leader".into(), leader()));
-    let one = leader()
+    seeds.push(("broker_core", "leader".into(), leader_script()));
+    let one = leader_script()
         .into_iter()
-        .chain(recorded.iter().flat_map(|(_, message)| op(1, &message.encode().concat())));
+        .chain(recorded.iter().flat_map(|(_, message)| encode_op(1, &message.encode().concat())));
     seeds.push(("broker_core", "deposed".into(), one.take(4000).collect()));
 
     let log = cluster.cores[0].log();
@@ -142,10 +142,10 @@ fn peer_seeds() -> Vec<Seed> {
     let entries: Vec<u8> = entries.iter().flat_map(|entry| op_body(&entry.data)).collect();
     seeds.push(("broker_effects", "log".into(), entries));
     let alive = entry_effects::LoggedOp { op: KeepAliveRequest { sessions: vec![id] }, assignment: () };
-    let expire = entry_effects::LoggedOp { op: entry_effects::EndSession::expired(id), assignment: () };
+    let expire = entry_effects::LoggedOp { op: entry_effects::EndSession::for_expiry(id), assignment: () };
     let renew =
         [entry_effects::EntryEffect::KeepAlive(alive), entry_effects::EntryEffect::EndSession(expire)];
-    let envelope = entry_effects::EntryDataHeader { level: 1, log_time_ms: 5000, wall_ms: 0 };
+    let envelope = entry_effects::EntryDataHeader { feature_level: 1, log_time_ms: 5000, wall_ms: 0 };
     seeds.push(("broker_effects", "expiry".into(), op_body(&entry_effects::encode(envelope, &renew))));
     seeds
 }
@@ -155,15 +155,15 @@ fn elect(cluster: &mut ManualCluster, recorded: &mut Vec<(u64, PeerMessage)>) {
         cluster.now = cluster.now + crate::manual_cluster::TICK_US;
         let now = cluster.now;
         cluster.cores[0].handle_tick(now);
-        settle(cluster, recorded);
+        record_until_idle(cluster, recorded);
     }
 }
 
 /// Like [`ManualCluster::run_until_idle`], but records every delivered message.
-fn settle(cluster: &mut ManualCluster, recorded: &mut Vec<(u64, PeerMessage)>) {
+fn record_until_idle(cluster: &mut ManualCluster, recorded: &mut Vec<(u64, PeerMessage)>) {
     (1..=3).for_each(|id| cluster.run_iteration(id));
     loop {
-        let synced = (1..=3).filter(|id| cluster.sync(*id)).count();
+        let synced = (1..=3).filter(|id| cluster.run_write_task(*id)).count();
         if synced == 0 && cluster.messages.is_empty() {
             return;
         }
@@ -176,7 +176,7 @@ fn settle(cluster: &mut ManualCluster, recorded: &mut Vec<(u64, PeerMessage)>) {
 }
 
 /// Returns a script in which broker 1 is elected, opens a producer, appends, and receives acknowledgements.
-fn leader() -> Vec<u8> {
+fn leader_script() -> Vec<u8> {
     const TICKS: u8 = 2 | 31 << 3;
     const VOTES: [u8; 2] = [6, 6 | 1 << 3];
     const ACKNOWLEDGED: u8 = 7;
@@ -190,11 +190,11 @@ fn leader() -> Vec<u8> {
     script
 }
 
-fn framed(message: &[u8]) -> Vec<u8> {
+fn with_length_prefix(message: &[u8]) -> Vec<u8> {
     [&(message.len() as u32).to_le_bytes()[..], message].concat()
 }
 
-fn op(op: u8, body: &[u8]) -> Vec<u8> {
+fn encode_op(op: u8, body: &[u8]) -> Vec<u8> {
     [&[op][..], &op_body(body)].concat()
 }
 
@@ -210,7 +210,7 @@ fn file_seeds() -> Vec<Seed> {
     let members = sections[0].content().to_vec();
     let plain = MultiSectionFile { sections: sections.clone() };
     plain.save(&disk, "genesis", &IoPriority::high()).unwrap();
-    Checkpoint { index: 0, term: 0, chain: chain_start(&CLUSTER.0), sections }
+    Checkpoint { index: 0, term: 0, chained_crc: initial_chained_crc(&CLUSTER.0), sections }
         .save(&disk, &IoPriority::high())
         .unwrap();
     let pin = |peer: u64| Bytes::from([&peer.to_le_bytes()[..], &[peer as u8; 16]].concat());

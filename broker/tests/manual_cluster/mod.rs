@@ -34,16 +34,16 @@ pub(crate) const HEARTBEAT_TICKS: u64 = 3;
 pub(crate) struct ManualCluster {
     pub now: MonotonicTime,
     /// The wall clock of each broker at time zero, in milliseconds since the Unix epoch, modulo 2^64.
-    clocks_ms: [u64; 3],
+    wall_origins_ms: [u64; 3],
     pub cores: Vec<BrokerCore>,
     pub disks: Vec<MemoryDisk>,
     pub messages: VecDeque<(u64, u64, PeerMessage)>,
     pub write_tasks: Vec<Option<WriteTask>>,
-    pub next_id: u64,
+    pub next_request_id: u64,
     /// All messages to and from this broker are dropped.
-    pub partitioned: Option<u64>,
+    pub partitioned_broker: Option<u64>,
     /// The fencing tokens that each request carries.
-    pub tokens: Vec<Token>,
+    pub fencing_tokens: Vec<Token>,
 }
 
 impl ManualCluster {
@@ -62,26 +62,26 @@ impl ManualCluster {
         let messages = VecDeque::new();
         Self {
             now: MonotonicTime(0),
-            clocks_ms: [0; 3],
+            wall_origins_ms: [0; 3],
             cores,
             disks,
             messages,
             write_tasks,
-            next_id: 0,
-            partitioned: None,
-            tokens: Vec::new(),
+            next_request_id: 0,
+            partitioned_broker: None,
+            fencing_tokens: Vec::new(),
         }
     }
 
     /// Starts a cluster in which broker 1 is the leader and has applied its no-op entry.
     pub(crate) fn with_leader() -> Self {
         let mut cluster = Self::start();
-        cluster.elect_first();
+        cluster.elect_first_broker();
         cluster
     }
 
     /// Ticks only broker 1, until it is the leader.
-    pub(crate) fn elect_first(&mut self) {
+    pub(crate) fn elect_first_broker(&mut self) {
         while !self.cores[0].is_leader() {
             self.now = self.now + TICK_US;
             self.cores[0].handle_tick(self.now);
@@ -96,30 +96,31 @@ impl ManualCluster {
 
     /// Runs the event loop of a broker until it is idle. Its messages and its write task stay in flight.
     pub(crate) fn run_iteration(&mut self, id: u64) {
-        let clock_ms = self.clocks_ms.get(usize::try_from(id - 1).unwrap()).copied().unwrap_or_default();
+        let clock_ms =
+            self.wall_origins_ms.get(usize::try_from(id - 1).unwrap()).copied().unwrap_or_default();
         let (now, wall_ms) = (self.now, clock_ms.wrapping_add(self.now.0 / 1000));
         let core = self.core(id);
         core.run_iteration(now, wall_ms);
         while core.needs_iteration() {
             core.run_iteration(now, wall_ms);
         }
-        if let Some(HaltReason::Removed) = core.halted() {
+        if let Some(HaltReason::Removed) = core.halt_reason() {
             return;
         }
         assert!(
-            matches!(core.halted(), None | Some(HaltReason::NeedsSnapshot { .. })),
+            matches!(core.halt_reason(), None | Some(HaltReason::NeedsSnapshot { .. })),
             "{:?}",
-            core.halted()
+            core.halt_reason()
         );
         while let Some(copy_job) = core.poll_backup_read() {
             core.handle_backup_read(now, copy_job.run());
         }
-        let messages: Vec<_> = std::iter::from_fn(|| core.poll_peer()).collect();
-        while let Some(task) = core.poll_preallocate(now) {
+        let messages: Vec<_> = std::iter::from_fn(|| core.poll_peer_message()).collect();
+        while let Some(task) = core.poll_preallocate_task(now) {
             core.handle_preallocated(now, task.run().unwrap());
         }
         let write_task = core.poll_write_task(now);
-        let partitioned = self.partitioned;
+        let partitioned = self.partitioned_broker;
         let delivered =
             messages.into_iter().filter(|(to, _)| partitioned != Some(id) && partitioned != Some(to.0));
         self.messages.extend(delivered.map(|(to, message)| (id, to.0, message)));
@@ -129,12 +130,12 @@ impl ManualCluster {
     }
 
     /// Runs the pending write task of a broker. Returns `false` if it has none.
-    pub(crate) fn sync(&mut self, id: u64) -> bool {
+    pub(crate) fn run_write_task(&mut self, id: u64) -> bool {
         let Some(write_task) = self.write_tasks[usize::try_from(id - 1).unwrap()].take() else {
             return false;
         };
         let (now, done) = (self.now, write_task.run().unwrap());
-        self.core(id).handle_synced(now, done);
+        self.core(id).handle_write_completion(now, done);
         self.run_iteration(id);
         true
     }
@@ -144,7 +145,7 @@ impl ManualCluster {
         let now = self.now;
         for (from, to, message) in std::mem::take(&mut self.messages) {
             if to == id {
-                self.core(id).handle_peer(now, BrokerId(from), message);
+                self.core(id).handle_peer_message(now, BrokerId(from), message);
             } else {
                 self.messages.push_back((from, to, message));
             }
@@ -154,27 +155,27 @@ impl ManualCluster {
 
     /// Runs all write tasks and delivers all messages, until the cluster is idle.
     pub(crate) fn run_until_idle(&mut self) {
-        self.ids().for_each(|id| self.run_iteration(id));
+        self.broker_ids().for_each(|id| self.run_iteration(id));
         loop {
             // Drop messages to brokers that have not been started yet.
-            let all = self.ids();
+            let all = self.broker_ids();
             self.messages.retain(|(_, to, _)| all.contains(to));
-            let synced = self.ids().filter(|id| self.sync(*id)).count();
+            let synced = self.broker_ids().filter(|id| self.run_write_task(*id)).count();
             if synced == 0 && self.messages.is_empty() {
                 return;
             }
-            self.ids().for_each(|id| self.deliver_to(id));
+            self.broker_ids().for_each(|id| self.deliver_to(id));
         }
     }
 
     /// Returns the ids of all brokers.
-    pub(crate) fn ids(&self) -> std::ops::RangeInclusive<u64> {
+    pub(crate) fn broker_ids(&self) -> std::ops::RangeInclusive<u64> {
         1..=self.cores.len() as u64
     }
 
     /// Starts the next broker with the initial cluster state and an empty log, and returns its id.
-    pub(crate) fn join(&mut self) -> u64 {
-        let id = self.ids().end() + 1;
+    pub(crate) fn start_next_broker(&mut self) -> u64 {
+        let id = self.broker_ids().end() + 1;
         let (core, disk) = core(id, &genesis());
         self.cores.push(core);
         self.disks.push(disk);
@@ -193,7 +194,7 @@ impl ManualCluster {
     }
 
     /// Advances time until all brokers have applied the same entries.
-    pub(crate) fn converge(&mut self) {
+    pub(crate) fn run_until_converged(&mut self) {
         for _ in 0..100 {
             if self.cores.iter().all(|core| core.applied_index() == self.cores[0].applied_index()) {
                 return;
@@ -207,7 +208,7 @@ impl ManualCluster {
     /// this returns.
     pub(crate) fn set_clocks(&mut self, wall_times_ms: [u64; 3]) {
         let propagated_at = self.now + (HEARTBEAT_TICKS + 1) * TICK_US;
-        self.clocks_ms = wall_times_ms.map(|wall_ms| wall_ms.wrapping_sub(propagated_at.0 / 1000));
+        self.wall_origins_ms = wall_times_ms.map(|wall_ms| wall_ms.wrapping_sub(propagated_at.0 / 1000));
         self.advance_ticks(HEARTBEAT_TICKS + 1);
     }
 
@@ -217,10 +218,13 @@ impl ManualCluster {
     }
 
     pub(crate) fn send_as(&mut self, client: ClientId, request: Request) -> RequestId {
-        self.next_id += 1;
-        let (now, id) = (self.now, RequestId(self.next_id));
-        let context =
-            RequestMetadata { timeout_ms: 1000, tokens: self.tokens.clone(), ..RequestMetadata::default() };
+        self.next_request_id += 1;
+        let (now, id) = (self.now, RequestId(self.next_request_id));
+        let context = RequestMetadata {
+            timeout_ms: 1000,
+            tokens: self.fencing_tokens.clone(),
+            ..RequestMetadata::default()
+        };
         self.core(1).handle_request(
             now,
             RequestOrigin { stream: StreamId(1), id, client },
@@ -232,7 +236,7 @@ impl ManualCluster {
 
     /// Returns the next response of broker 1, if any.
     pub(crate) fn poll_response(&mut self) -> Option<(RequestId, Response)> {
-        self.core(1).poll_reply().map(|reply| (reply.caller.id, reply.response))
+        self.core(1).poll_response().map(|reply| (reply.caller.id, reply.response))
     }
 
     /// Sends a request, runs the cluster until it is idle, and returns the response.
@@ -259,28 +263,28 @@ impl ManualCluster {
     }
 
     /// Returns a request for a transaction with a new idempotency key.
-    pub(crate) fn once(&mut self, transaction: Transaction) -> Request {
-        self.next_id += 1;
-        let (now, id) = (self.now, u128::from(self.next_id).to_le_bytes());
+    pub(crate) fn idempotent_txn_request(&mut self, transaction: Transaction) -> Request {
+        self.next_request_id += 1;
+        let (now, id) = (self.now, u128::from(self.next_request_id).to_le_bytes());
         transaction
             .into_idempotent_request(IdempotencyKey { id, until_ms: self.core(1).log_time_ms(now) + 60_000 })
             .into()
     }
 
     pub(crate) fn transact(&mut self, transaction: Transaction) -> Response {
-        let request = self.once(transaction);
+        let request = self.idempotent_txn_request(transaction);
         self.call(request)
     }
 
     /// Applies these ops in one transaction, which must succeed.
-    pub(crate) fn commit(&mut self, ops: impl IntoIterator<Item = Op>) {
+    pub(crate) fn commit_ops(&mut self, ops: impl IntoIterator<Item = Op>) {
         let response = self.transact(ops.into_iter().fold(Transaction::new(), Transaction::then));
         assert!(matches!(response, Response::Txn(_)), "{response:?}");
     }
 
     /// Grants a lease.
-    pub(crate) fn grant(&mut self, ttl_ms: u64) -> ProducerId {
-        let instance = Instance(u128::from(self.next_id).to_be_bytes());
+    pub(crate) fn grant_lease(&mut self, ttl_ms: u64) -> ProducerId {
+        let instance = Instance(u128::from(self.next_request_id).to_be_bytes());
         match self.call(
             OpenSessionRequest { instance, ttl_ms, purpose: SessionPurpose::Lease, requested_id: None }
                 .into(),
@@ -290,15 +294,15 @@ impl ManualCluster {
         }
     }
 
-    pub(crate) fn open(&mut self, name: &str) -> ProducerId {
-        match self.call(open(name)) {
+    pub(crate) fn open_producer(&mut self, name: &str) -> ProducerId {
+        match self.call(open_request(name)) {
             Response::OpenProducer(producer) => producer.id,
             other => panic!("not opened: {other:?}"),
         }
     }
 }
 
-pub(crate) fn open(name: &str) -> Request {
+pub(crate) fn open_request(name: &str) -> Request {
     Request::OpenProducer(OpenProducerRequest {
         name: name.into(),
         instance: Instance([1; 16]),
@@ -310,7 +314,7 @@ pub(crate) fn genesis() -> InitialClusterConfig {
     let member = |id: u8| Member {
         id: BrokerId(id.into()),
         address: format!("broker-{id}:7400"),
-        certificate: [id; 32],
+        certificate_fingerprint: [id; 32],
     };
     InitialClusterConfig::new((1..=3).map(member).collect(), ClusterWideSettings::default()).unwrap()
 }
@@ -354,8 +358,8 @@ pub(crate) fn restart_with_retention(
 ) -> BrokerCore {
     let identity = BrokerIdentity::load(disk).unwrap();
     let sizes = sequor_wal::LogSettings { segment_bytes: 4 << 20, ..sequor_wal::LogSettings::default() };
-    let opened = open_trimmed(start.position(), Arc::new(disk.clone()), &identity, sizes, |_, _| {});
-    let RecoveredLog { log, commit, .. } = opened.unwrap();
+    let opened = open_trimmed(start.last_entry(), Arc::new(disk.clone()), &identity, sizes, |_, _| {});
+    let RecoveredLog { log, commit_index, .. } = opened.unwrap();
     let settings = CoreSettings {
         cluster: CLUSTER,
         timeline: TIMELINE,
@@ -367,7 +371,7 @@ pub(crate) fn restart_with_retention(
         retention,
         seed: id,
     };
-    BrokerCore::new(settings, start, log, commit, MonotonicTime(0))
+    BrokerCore::new(settings, start, log, commit_index, MonotonicTime(0))
 }
 
 pub(crate) fn batch(producer: ProducerId, first: u64, value: &str) -> Bytes {
@@ -376,7 +380,7 @@ pub(crate) fn batch(producer: ProducerId, first: u64, value: &str) -> Bytes {
     builder.seal(producer, Epoch(1), Sequence(first))
 }
 
-pub(crate) fn append(producer: ProducerId, first: u64, value: &str) -> Request {
+pub(crate) fn append_request(producer: ProducerId, first: u64, value: &str) -> Request {
     let batch = batch(producer, first, value);
     Request::Append(AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch })
 }
@@ -389,15 +393,15 @@ pub(crate) fn offset_of(response: &Response) -> (Offset, bool) {
 }
 
 /// Builds a peer message that a correct broker would not send at this moment.
-pub(crate) fn forged(kind: MessageType, from: u64, to: u64, term: u64) -> PeerMessage {
+pub(crate) fn forged_message(kind: MessageType, from: u64, to: u64, term: u64) -> PeerMessage {
     let mut raft = Message { from, to, term, ..Message::default() };
     raft.set_msg_type(kind);
     PeerMessage {
         raft,
-        chain: 0,
+        prev_log_checksum: 0,
         log_time_ms: 0,
         wall_ms: 0,
-        level: 1,
+        feature_level: 1,
         scheduling_delay_ms: 0,
         has_readers: false,
     }

@@ -21,7 +21,8 @@ use sequor_state::{
 };
 
 fn genesis(producers_max: u64) -> InitialClusterConfig {
-    let member = Member { id: BrokerId(1), address: "localhost:7400".into(), certificate: [1; 32] };
+    let member =
+        Member { id: BrokerId(1), address: "localhost:7400".into(), certificate_fingerprint: [1; 32] };
     InitialClusterConfig::new(
         vec![member],
         ClusterWideSettings { producers_max, ..ClusterWideSettings::default() },
@@ -33,7 +34,7 @@ fn machine() -> StateMachine {
     StateMachine::new(&genesis(1000))
 }
 
-fn open(name: &str, instance: u8, expected: u64) -> Operation {
+fn open_op(name: &str, instance: u8, expected: u64) -> Operation {
     Operation::OpenProducer(OpenProducerRequest {
         name: name.into(),
         instance: Instance([instance; 16]),
@@ -49,11 +50,11 @@ fn batch(producer: u64, epoch: u64, first: u64, values: &[&str]) -> Batch {
     Batch::parse(builder.seal(ProducerId(producer), Epoch(epoch), Sequence(first))).unwrap()
 }
 
-fn append(producer: u64, epoch: u64, first: u64, values: &[&str]) -> Operation {
+fn append_op(producer: u64, epoch: u64, first: u64, values: &[&str]) -> Operation {
     Operation::Append(AppendOp::new(batch(producer, epoch, first, values), Sequence(0)))
 }
 
-fn abort(producer: u64, epoch: u64, through: u64) -> Operation {
+fn abort_op(producer: u64, epoch: u64, through: u64) -> Operation {
     Operation::Resolve(ResolveRequest {
         producer: ProducerId(producer),
         epoch: Epoch(epoch),
@@ -62,17 +63,17 @@ fn abort(producer: u64, epoch: u64, through: u64) -> Operation {
     })
 }
 
-fn retire(producer: u64, epoch: u64) -> Operation {
+fn retire_op(producer: u64, epoch: u64) -> Operation {
     Operation::Retire(RetireRequest { producer: ProducerId(producer), epoch: Epoch(epoch), delete: false })
 }
 
 /// Evaluates an operation. If that produces an effect, encodes, decodes and applies it, as a follower would.
-fn run(machine: &mut StateMachine, operation: &Operation) -> EvaluationResult {
+fn run_operation(machine: &mut StateMachine, operation: &Operation) -> EvaluationResult {
     let evaluation = machine.evaluate(operation);
     if let EvaluationResult::Write(effect) = &evaluation {
-        let envelope = EntryDataHeader { level: FEATURE_LEVEL, log_time_ms: 1, wall_ms: 2 };
+        let envelope = EntryDataHeader { feature_level: FEATURE_LEVEL, log_time_ms: 1, wall_ms: 2 };
         let data = entry_effects::encode(envelope, std::slice::from_ref(effect));
-        for effect in EntryEffectIter::open(data).unwrap() {
+        for effect in EntryEffectIter::from_entry_data(data).unwrap() {
             machine.apply(&effect.unwrap()).unwrap();
         }
     }
@@ -86,7 +87,7 @@ fn rejection(evaluation: EvaluationResult) -> Rejection {
     }
 }
 
-fn written_at(evaluation: &EvaluationResult) -> Offset {
+fn written_offset(evaluation: &EvaluationResult) -> Offset {
     match evaluation {
         EvaluationResult::Write(EntryEffect::Append(written)) => written.assignment.offset,
         other => panic!("not written: {other:?}"),
@@ -96,22 +97,22 @@ fn written_at(evaluation: &EvaluationResult) -> Offset {
 #[test]
 fn offsets_are_gapless_across_producers() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
-    run(&mut machine, &open("b", 1, 0));
-    assert_eq!(written_at(&run(&mut machine, &append(1, 1, 0, &["x", "y"]))), Offset(0));
-    assert_eq!(written_at(&run(&mut machine, &append(2, 1, 0, &["z"]))), Offset(2));
-    assert_eq!(written_at(&run(&mut machine, &append(1, 1, 2, &["w"]))), Offset(3));
-    assert_eq!(machine.end(), Offset(4));
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    run_operation(&mut machine, &open_op("b", 1, 0));
+    assert_eq!(written_offset(&run_operation(&mut machine, &append_op(1, 1, 0, &["x", "y"]))), Offset(0));
+    assert_eq!(written_offset(&run_operation(&mut machine, &append_op(2, 1, 0, &["z"]))), Offset(2));
+    assert_eq!(written_offset(&run_operation(&mut machine, &append_op(1, 1, 2, &["w"]))), Offset(3));
+    assert_eq!(machine.end_offset(), Offset(4));
 }
 
 #[test]
 fn duplicate_gets_its_original_offset_even_from_a_fenced_epoch() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
-    run(&mut machine, &append(1, 1, 0, &["x", "y"]));
-    run(&mut machine, &append(1, 1, 2, &["z"]));
-    run(&mut machine, &open("a", 2, 1));
-    let evaluation = run(&mut machine, &append(1, 1, 2, &["z"]));
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    run_operation(&mut machine, &append_op(1, 1, 0, &["x", "y"]));
+    run_operation(&mut machine, &append_op(1, 1, 2, &["z"]));
+    run_operation(&mut machine, &open_op("a", 2, 1));
+    let evaluation = run_operation(&mut machine, &append_op(1, 1, 2, &["z"]));
     let EvaluationResult::AlreadyApplied(Response::Append(AppendResponse {
         duplicate: true,
         first: Offset(2),
@@ -120,7 +121,7 @@ fn duplicate_gets_its_original_offset_even_from_a_fenced_epoch() {
     else {
         panic!("not recognised: {evaluation:?}");
     };
-    assert_eq!(machine.end(), Offset(3));
+    assert_eq!(machine.end_offset(), Offset(3));
 }
 
 /// Two writers with one producer name append `tick`. There is one record, so only one writer may get an
@@ -128,20 +129,20 @@ fn duplicate_gets_its_original_offset_even_from_a_fenced_epoch() {
 #[test]
 fn equal_content_from_a_later_epoch_is_not_treated_as_a_duplicate() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
-    run(&mut machine, &append(1, 1, 0, &["start"]));
-    run(&mut machine, &open("a", 2, 1));
-    run(&mut machine, &append(1, 2, 1, &["tick"]));
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    run_operation(&mut machine, &append_op(1, 1, 0, &["start"]));
+    run_operation(&mut machine, &open_op("a", 2, 1));
+    run_operation(&mut machine, &append_op(1, 2, 1, &["tick"]));
     let fenced = |next| Rejection::Fenced { by: Epoch(2), at: Offset(1), next: Sequence(next) };
-    assert_eq!(rejection(run(&mut machine, &append(1, 1, 1, &["tick"]))), fenced(2));
+    assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 1, &["tick"]))), fenced(2));
     // The old epoch is also fenced if its batch has other boundaries, or if the broker has evicted the sequence number.
-    assert_eq!(rejection(run(&mut machine, &append(1, 1, 0, &["start", "tick"]))), fenced(2));
+    assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 0, &["start", "tick"]))), fenced(2));
     let settled = Operation::Append(AppendOp::new(batch(1, 2, 2, &["tock"]), Sequence(2)));
-    run(&mut machine, &settled);
-    assert_eq!(rejection(run(&mut machine, &append(1, 1, 1, &["tick"]))), fenced(3));
+    run_operation(&mut machine, &settled);
+    assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 1, &["tick"]))), fenced(3));
     // A third epoch deliberately retries earlier sequence numbers, and learns which epoch wrote them.
-    run(&mut machine, &open("a", 3, 2));
-    let evaluation = run(&mut machine, &append(1, 3, 2, &["tock"]));
+    run_operation(&mut machine, &open_op("a", 3, 2));
+    let evaluation = run_operation(&mut machine, &append_op(1, 3, 2, &["tock"]));
     let EvaluationResult::AlreadyApplied(Response::Append(AppendResponse {
         duplicate: true,
         epoch: Epoch(2),
@@ -150,7 +151,7 @@ fn equal_content_from_a_later_epoch_is_not_treated_as_a_duplicate() {
     else {
         panic!("not recognised: {evaluation:?}");
     };
-    let resolve = |sequence| machine.resolve(ProducerId(1), Sequence(sequence)).unwrap();
+    let resolve = |sequence| machine.sequence_outcome(ProducerId(1), Sequence(sequence)).unwrap();
     assert_eq!(resolve(2), SequenceOutcome::Committed { offset: Some(Offset(2)), epoch: Some(Epoch(2)) });
     assert_eq!(
         resolve(0),
@@ -162,42 +163,42 @@ fn equal_content_from_a_later_epoch_is_not_treated_as_a_duplicate() {
 #[test]
 fn older_epoch_cannot_write_new_records() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
-    run(&mut machine, &append(1, 1, 0, &["x"]));
-    run(&mut machine, &open("a", 2, 1));
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    run_operation(&mut machine, &append_op(1, 1, 0, &["x"]));
+    run_operation(&mut machine, &open_op("a", 2, 1));
     let fenced = Rejection::Fenced { by: Epoch(2), at: Offset(1), next: Sequence(1) };
-    assert_eq!(rejection(run(&mut machine, &append(1, 1, 1, &["late"]))), fenced);
-    assert_eq!(written_at(&run(&mut machine, &append(1, 2, 1, &["new"]))), Offset(1));
+    assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 1, &["late"]))), fenced);
+    assert_eq!(written_offset(&run_operation(&mut machine, &append_op(1, 2, 1, &["new"]))), Offset(1));
 }
 
 #[test]
 fn sequence_number_reused_with_other_content_is_rejected() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
-    run(&mut machine, &append(1, 1, 0, &["x"]));
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    run_operation(&mut machine, &append_op(1, 1, 0, &["x"]));
     let reused = Rejection::SequenceReused { first: Sequence(0), offset: Offset(0) };
-    assert_eq!(rejection(run(&mut machine, &append(1, 1, 0, &["y"]))), reused);
+    assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 0, &["y"]))), reused);
 }
 
 #[test]
 fn gap_and_overlap_are_rejected_with_the_next_sequence_number() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
-    run(&mut machine, &append(1, 1, 0, &["x", "y"]));
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    run_operation(&mut machine, &append_op(1, 1, 0, &["x", "y"]));
     let gap = Rejection::SequenceGap { expected: Sequence(2), found: Sequence(3) };
-    assert_eq!(rejection(run(&mut machine, &append(1, 1, 3, &["z"]))), gap);
+    assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 3, &["z"]))), gap);
     let overlap = Rejection::PartlyCommitted { up_to: Sequence(2) };
-    assert_eq!(rejection(run(&mut machine, &append(1, 1, 1, &["y", "z"]))), overlap);
+    assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 1, &["y", "z"]))), overlap);
 }
 
 #[test]
 fn delayed_open_does_not_fence_the_current_epoch() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
-    run(&mut machine, &open("a", 2, 1));
-    let late = rejection(run(&mut machine, &open("a", 3, 1)));
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    run_operation(&mut machine, &open_op("a", 2, 1));
+    let late = rejection(run_operation(&mut machine, &open_op("a", 3, 1)));
     assert!(matches!(late, Rejection::Fenced { by: Epoch(2), .. }), "{late:?}");
-    let again = run(&mut machine, &open("a", 2, 1));
+    let again = run_operation(&mut machine, &open_op("a", 2, 1));
     assert!(
         matches!(again, EvaluationResult::AlreadyApplied(Response::OpenProducer(ref p)) if p.epoch == Epoch(2)),
         "{again:?}"
@@ -207,38 +208,41 @@ fn delayed_open_does_not_fence_the_current_epoch() {
 #[test]
 fn retry_of_a_settled_batch_gets_no_offset() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
+    run_operation(&mut machine, &open_op("a", 1, 0));
     for first in 0..5 {
         let batch = batch(1, 1, first, &["x"]);
-        run(&mut machine, &Operation::Append(AppendOp::new(batch, Sequence(first))));
+        run_operation(&mut machine, &Operation::Append(AppendOp::new(batch, Sequence(first))));
     }
-    let settled = rejection(run(&mut machine, &append(1, 1, 1, &["x"])));
+    let settled = rejection(run_operation(&mut machine, &append_op(1, 1, 1, &["x"])));
     assert_eq!(settled, Rejection::AlreadyCommitted { next: Sequence(5) });
-    assert!(matches!(run(&mut machine, &append(1, 1, 4, &["x"])), EvaluationResult::AlreadyApplied(_)));
+    assert!(matches!(
+        run_operation(&mut machine, &append_op(1, 1, 4, &["x"])),
+        EvaluationResult::AlreadyApplied(_)
+    ));
 }
 
 #[test]
 fn aborted_sequence_numbers_are_never_written_and_the_next_one_follows_them() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
-    run(&mut machine, &append(1, 1, 0, &["x", "y"]));
-    assert!(matches!(run(&mut machine, &abort(1, 1, 4)), EvaluationResult::Write(_)));
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    run_operation(&mut machine, &append_op(1, 1, 0, &["x", "y"]));
+    assert!(matches!(run_operation(&mut machine, &abort_op(1, 1, 4)), EvaluationResult::Write(_)));
     let aborted = Rejection::Aborted { first: Sequence(2), end: Sequence(5) };
-    assert_eq!(rejection(run(&mut machine, &append(1, 1, 2, &["late"]))), aborted);
+    assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 2, &["late"]))), aborted);
     assert_eq!(
-        rejection(run(&mut machine, &append(1, 1, 1, &["y", "late"]))),
+        rejection(run_operation(&mut machine, &append_op(1, 1, 1, &["y", "late"]))),
         aborted,
         "half of the batch is aborted"
     );
-    assert_eq!(rejection(run(&mut machine, &append(1, 1, 4, &["late", "z"]))), aborted);
-    assert_eq!(written_at(&run(&mut machine, &append(1, 1, 5, &["z"]))), Offset(2));
+    assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 4, &["late", "z"]))), aborted);
+    assert_eq!(written_offset(&run_operation(&mut machine, &append_op(1, 1, 5, &["z"]))), Offset(2));
     assert_eq!(
-        run(&mut machine, &abort(1, 1, 4)),
+        run_operation(&mut machine, &abort_op(1, 1, 4)),
         EvaluationResult::AlreadyApplied(Response::Resolve(SequenceOutcome::Aborted))
     );
     let written = SequenceOutcome::Committed { offset: Some(Offset(1)), epoch: Some(Epoch(1)) };
     assert_eq!(
-        run(&mut machine, &abort(1, 1, 1)),
+        run_operation(&mut machine, &abort_op(1, 1, 1)),
         EvaluationResult::AlreadyApplied(Response::Resolve(written))
     );
 }
@@ -246,57 +250,69 @@ fn aborted_sequence_numbers_are_never_written_and_the_next_one_follows_them() {
 #[test]
 fn adjacent_aborts_merge_and_the_number_of_aborted_ranges_is_bounded() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
-    run(&mut machine, &abort(1, 1, 0));
-    run(&mut machine, &abort(1, 1, 6));
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    run_operation(&mut machine, &abort_op(1, 1, 0));
+    run_operation(&mut machine, &abort_op(1, 1, 6));
     assert_eq!(machine.producers().describe("a").unwrap().aborted, [(Sequence(0), Sequence(7))]);
     let limit = sequor_client::protocol::limits::ABORTED_RANGES_MAX as u64;
     for at in 0..limit - 1 {
-        run(&mut machine, &append(1, 1, 7 + 2 * at, &["x"]));
-        assert!(matches!(run(&mut machine, &abort(1, 1, 8 + 2 * at)), EvaluationResult::Write(_)), "{at}");
+        run_operation(&mut machine, &append_op(1, 1, 7 + 2 * at, &["x"]));
+        assert!(
+            matches!(run_operation(&mut machine, &abort_op(1, 1, 8 + 2 * at)), EvaluationResult::Write(_)),
+            "{at}"
+        );
     }
     let next = 7 + 2 * (limit - 1);
     assert!(
-        matches!(run(&mut machine, &abort(1, 1, next)), EvaluationResult::Write(_)),
+        matches!(run_operation(&mut machine, &abort_op(1, 1, next)), EvaluationResult::Write(_)),
         "the abort merges with the last range"
     );
-    run(&mut machine, &append(1, 1, next + 1, &["x"]));
-    assert_eq!(rejection(run(&mut machine, &abort(1, 1, next + 2))), Rejection::TooManyAborts { limit });
+    run_operation(&mut machine, &append_op(1, 1, next + 1, &["x"]));
+    assert_eq!(
+        rejection(run_operation(&mut machine, &abort_op(1, 1, next + 2))),
+        Rejection::TooManyAborts { limit }
+    );
 }
 
 #[test]
 fn abort_is_limited_to_a_window_after_the_next_sequence_number() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
+    run_operation(&mut machine, &open_op("a", 1, 0));
     let reach = sequor_client::protocol::limits::ABORT_SEQUENCES_MAX;
     let too_far = Rejection::SequenceGap { expected: Sequence(0), found: Sequence(reach) };
-    assert_eq!(rejection(run(&mut machine, &abort(1, 1, reach))), too_far);
-    assert!(matches!(run(&mut machine, &abort(1, 1, reach - 1)), EvaluationResult::Write(_)));
-    assert!(matches!(rejection(run(&mut machine, &abort(1, 1, u64::MAX))), Rejection::SequenceGap { .. }));
+    assert_eq!(rejection(run_operation(&mut machine, &abort_op(1, 1, reach))), too_far);
+    assert!(matches!(run_operation(&mut machine, &abort_op(1, 1, reach - 1)), EvaluationResult::Write(_)));
+    assert!(matches!(
+        rejection(run_operation(&mut machine, &abort_op(1, 1, u64::MAX))),
+        Rejection::SequenceGap { .. }
+    ));
 }
 
 #[test]
 fn retired_name_is_closed_permanently_and_counts_towards_the_limit() {
     let mut machine = StateMachine::new(&genesis(1));
-    run(&mut machine, &open("a", 1, 0));
-    run(&mut machine, &append(1, 1, 0, &["x"]));
-    assert!(matches!(rejection(run(&mut machine, &retire(1, 2))), Rejection::Fenced { by: Epoch(1), .. }));
-    assert!(matches!(run(&mut machine, &retire(1, 1)), EvaluationResult::Write(_)));
-    let again = run(&mut machine, &retire(1, 1));
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    run_operation(&mut machine, &append_op(1, 1, 0, &["x"]));
+    assert!(matches!(
+        rejection(run_operation(&mut machine, &retire_op(1, 2))),
+        Rejection::Fenced { by: Epoch(1), .. }
+    ));
+    assert!(matches!(run_operation(&mut machine, &retire_op(1, 1)), EvaluationResult::Write(_)));
+    let again = run_operation(&mut machine, &retire_op(1, 1));
     assert!(
         matches!(again, EvaluationResult::AlreadyApplied(Response::Retire(ref end)) if end.next == Sequence(1)),
         "{again:?}"
     );
     assert_eq!(
-        rejection(run(&mut machine, &append(1, 1, 0, &["x"]))),
+        rejection(run_operation(&mut machine, &append_op(1, 1, 0, &["x"]))),
         Rejection::Retired,
         "even a duplicate"
     );
-    assert_eq!(rejection(run(&mut machine, &append(1, 1, 1, &["y"]))), Rejection::Retired);
-    assert_eq!(rejection(run(&mut machine, &open("a", 1, 0))), Rejection::Retired);
-    assert_eq!(rejection(run(&mut machine, &abort(1, 1, 9))), Rejection::Retired);
+    assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 1, &["y"]))), Rejection::Retired);
+    assert_eq!(rejection(run_operation(&mut machine, &open_op("a", 1, 0))), Rejection::Retired);
+    assert_eq!(rejection(run_operation(&mut machine, &abort_op(1, 1, 9))), Rejection::Retired);
     assert_eq!(
-        rejection(run(&mut machine, &open("b", 1, 0))),
+        rejection(run_operation(&mut machine, &open_op("b", 1, 0))),
         Rejection::TooMany { of: LimitedResourceKind::Names, limit: 1 }
     );
 }
@@ -304,34 +320,40 @@ fn retired_name_is_closed_permanently_and_counts_towards_the_limit() {
 #[test]
 fn deleted_name_frees_its_slot_and_its_old_sequence_numbers_are_never_written() {
     let mut machine = StateMachine::new(&genesis(1));
-    run(&mut machine, &open("a", 1, 0));
-    run(&mut machine, &append(1, 1, 0, &["x"]));
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    run_operation(&mut machine, &append_op(1, 1, 0, &["x"]));
     let delete =
         |id| Operation::Retire(RetireRequest { producer: ProducerId(id), epoch: Epoch(1), delete: true });
-    assert!(matches!(run(&mut machine, &delete(1)), EvaluationResult::Write(_)));
+    assert!(matches!(run_operation(&mut machine, &delete(1)), EvaluationResult::Write(_)));
     assert!(
-        matches!(run(&mut machine, &delete(1)), EvaluationResult::AlreadyApplied(Response::Retire(_))),
+        matches!(
+            run_operation(&mut machine, &delete(1)),
+            EvaluationResult::AlreadyApplied(Response::Retire(_))
+        ),
         "again"
     );
-    assert_eq!(rejection(run(&mut machine, &delete(9))), Rejection::UnknownProducer);
-    assert!(matches!(run(&mut machine, &open("b", 1, 0)), EvaluationResult::Write(_)), "the slot is free");
-    assert!(matches!(run(&mut machine, &retire(2, 1)), EvaluationResult::Write(_)));
+    assert_eq!(rejection(run_operation(&mut machine, &delete(9))), Rejection::UnknownProducer);
     assert!(
-        matches!(run(&mut machine, &delete(2)), EvaluationResult::Write(_)),
+        matches!(run_operation(&mut machine, &open_op("b", 1, 0)), EvaluationResult::Write(_)),
+        "the slot is free"
+    );
+    assert!(matches!(run_operation(&mut machine, &retire_op(2, 1)), EvaluationResult::Write(_)));
+    assert!(
+        matches!(run_operation(&mut machine, &delete(2)), EvaluationResult::Write(_)),
         "a retired producer can be deleted too"
     );
     assert!(
-        matches!(run(&mut machine, &open("a", 1, 0)), EvaluationResult::Write(_)),
+        matches!(run_operation(&mut machine, &open_op("a", 1, 0)), EvaluationResult::Write(_)),
         "the name can be reused"
     );
-    assert!(matches!(run(&mut machine, &append(3, 1, 0, &["y"])), EvaluationResult::Write(_)));
-    for late in [append(1, 1, 0, &["x"]), append(1, 1, 1, &["z"]), append(2, 1, 0, &["z"])] {
-        assert_eq!(rejection(run(&mut machine, &late)), Rejection::SessionExpired);
+    assert!(matches!(run_operation(&mut machine, &append_op(3, 1, 0, &["y"])), EvaluationResult::Write(_)));
+    for late in [append_op(1, 1, 0, &["x"]), append_op(1, 1, 1, &["z"]), append_op(2, 1, 0, &["z"])] {
+        assert_eq!(rejection(run_operation(&mut machine, &late)), Rejection::SessionExpired);
     }
     checkpoint_round_trip(&machine);
 }
 
-fn session(instance: u8, ttl_ms: u64) -> Operation {
+fn open_session_op(instance: u8, ttl_ms: u64) -> Operation {
     Operation::OpenSession(OpenSessionRequest {
         instance: Instance([instance; 16]),
         ttl_ms,
@@ -340,44 +362,51 @@ fn session(instance: u8, ttl_ms: u64) -> Operation {
     })
 }
 
-fn alive(session: u64) -> Operation {
+fn keep_alive_op(session: u64) -> Operation {
     Operation::KeepAlive(KeepAliveRequest { sessions: vec![ProducerId(session)] })
 }
 
-/// Like [`run`], in an entry with this log time.
-fn run_at(machine: &mut StateMachine, log_time_ms: u64, operation: &Operation) -> EvaluationResult {
+/// Like [`run_operation`], in an entry with this log time.
+fn run_operation_at(machine: &mut StateMachine, log_time_ms: u64, operation: &Operation) -> EvaluationResult {
     assert!(machine.begin_entry(1, log_time_ms, 0));
-    run(machine, operation)
+    run_operation(machine, operation)
 }
 
 #[test]
 fn session_writes_without_a_name_until_it_expires() {
     let mut machine = machine();
-    run_at(&mut machine, 1000, &open("a", 1, 0));
-    run_at(&mut machine, 1000, &session(7, 500));
-    let again = run_at(&mut machine, 1100, &session(7, 500));
+    run_operation_at(&mut machine, 1000, &open_op("a", 1, 0));
+    run_operation_at(&mut machine, 1000, &open_session_op(7, 500));
+    let again = run_operation_at(&mut machine, 1100, &open_session_op(7, 500));
     assert!(
         matches!(again, EvaluationResult::AlreadyApplied(Response::OpenSession(ref p)) if p.id == ProducerId(2)),
         "{again:?}"
     );
     assert_eq!(machine.producers().len(), 1, "a session uses no name");
-    assert_eq!(written_at(&run_at(&mut machine, 1100, &append(2, 1, 0, &["x"]))), Offset(0));
-    let expire = Operation::EndSession(EndSession::expired(ProducerId(2)));
-    assert!(matches!(run_at(&mut machine, 1499, &expire), EvaluationResult::Reject(_)), "not yet");
-    assert!(matches!(run_at(&mut machine, 1499, &alive(2)), EvaluationResult::Write(_)));
-    let again = run_at(&mut machine, 1600, &alive(2));
+    assert_eq!(written_offset(&run_operation_at(&mut machine, 1100, &append_op(2, 1, 0, &["x"]))), Offset(0));
+    let expire = Operation::EndSession(EndSession::for_expiry(ProducerId(2)));
+    assert!(matches!(run_operation_at(&mut machine, 1499, &expire), EvaluationResult::Reject(_)), "not yet");
+    assert!(matches!(run_operation_at(&mut machine, 1499, &keep_alive_op(2)), EvaluationResult::Write(_)));
+    let again = run_operation_at(&mut machine, 1600, &keep_alive_op(2));
     assert!(matches!(again, EvaluationResult::AlreadyApplied(_)), "only the first keep-alive is logged");
-    assert!(matches!(run_at(&mut machine, 1998, &expire), EvaluationResult::Reject(_)), "it was kept alive");
-    assert!(matches!(run_at(&mut machine, 1999, &expire), EvaluationResult::Write(_)));
-    for late in [append(2, 1, 0, &["x"]), append(2, 1, 1, &["y"]), abort(2, 1, 5)] {
-        assert_eq!(rejection(run_at(&mut machine, 2000, &late)), Rejection::SessionExpired, "{late:?}");
+    assert!(
+        matches!(run_operation_at(&mut machine, 1998, &expire), EvaluationResult::Reject(_)),
+        "it was kept alive"
+    );
+    assert!(matches!(run_operation_at(&mut machine, 1999, &expire), EvaluationResult::Write(_)));
+    for late in [append_op(2, 1, 0, &["x"]), append_op(2, 1, 1, &["y"]), abort_op(2, 1, 5)] {
+        assert_eq!(
+            rejection(run_operation_at(&mut machine, 2000, &late)),
+            Rejection::SessionExpired,
+            "{late:?}"
+        );
     }
-    run_at(&mut machine, 2000, &session(7, 500));
+    run_operation_at(&mut machine, 2000, &open_session_op(7, 500));
     assert!(machine.producers().describe_by_id(ProducerId(3)).is_some(), "a new session has a new id");
     for none in [1, 2, 99] {
         let expired = Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![0] });
         assert_eq!(
-            run(&mut machine, &alive(none)),
+            run_operation(&mut machine, &keep_alive_op(none)),
             EvaluationResult::AlreadyApplied(expired),
             "{none} is not a live session"
         );
@@ -387,18 +416,19 @@ fn session_writes_without_a_name_until_it_expires() {
 #[test]
 fn a_session_has_no_name_to_retire() {
     let mut machine = machine();
-    run_at(&mut machine, 1000, &session(7, 500));
-    run_at(&mut machine, 1000, &append(1, 1, 0, &["x"]));
-    assert_eq!(rejection(run(&mut machine, &retire(1, 1))), Rejection::UnknownProducer);
-    assert!(matches!(run(&mut machine, &append(1, 1, 1, &["y"])), EvaluationResult::Write(_)));
+    run_operation_at(&mut machine, 1000, &open_session_op(7, 500));
+    run_operation_at(&mut machine, 1000, &append_op(1, 1, 0, &["x"]));
+    assert_eq!(rejection(run_operation(&mut machine, &retire_op(1, 1))), Rejection::UnknownProducer);
+    assert!(matches!(run_operation(&mut machine, &append_op(1, 1, 1, &["y"])), EvaluationResult::Write(_)));
 }
 
 #[test]
 fn premature_expiry_is_a_mismatch() {
     let mut machine = machine();
-    run_at(&mut machine, 1000, &session(7, 500));
+    run_operation_at(&mut machine, 1000, &open_session_op(7, 500));
     assert!(machine.begin_entry(1, 1499, 0));
-    let expire = EntryEffect::EndSession(LoggedOp { op: EndSession::expired(ProducerId(1)), assignment: () });
+    let expire =
+        EntryEffect::EndSession(LoggedOp { op: EndSession::for_expiry(ProducerId(1)), assignment: () });
     assert!(machine.apply(&expire).is_err());
     assert!(machine.begin_entry(1, 1500, 0));
     assert!(machine.apply(&expire).is_ok());
@@ -407,13 +437,13 @@ fn premature_expiry_is_a_mismatch() {
 #[test]
 fn rebatched_retry_is_deferred_for_comparison() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
-    run(&mut machine, &open("b", 1, 0));
-    run(&mut machine, &append(1, 1, 0, &["x", "y"]));
-    run(&mut machine, &append(2, 1, 0, &["in between"]));
-    run(&mut machine, &append(1, 1, 2, &["z"]));
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    run_operation(&mut machine, &open_op("b", 1, 0));
+    run_operation(&mut machine, &append_op(1, 1, 0, &["x", "y"]));
+    run_operation(&mut machine, &append_op(2, 1, 0, &["in between"]));
+    run_operation(&mut machine, &append_op(1, 1, 2, &["z"]));
     let again = batch(1, 1, 1, &["y", "z"]);
-    let evaluation = run(&mut machine, &append(1, 1, 1, &["y", "z"]));
+    let evaluation = run_operation(&mut machine, &append_op(1, 1, 1, &["y", "z"]));
     assert_eq!(evaluation, EvaluationResult::Rebatched(again.clone()));
     let spans = [1, 3]
         .map(|offset| OffsetSpan { offset: Offset(offset), count: 1, epoch: Epoch(1), topic_offset: None })
@@ -425,7 +455,7 @@ fn rebatched_retry_is_deferred_for_comparison() {
 fn producers_are_listed_in_pages_ordered_by_name() {
     let mut machine = machine();
     for name in ["c", "a", "b", "d"] {
-        run(&mut machine, &open(name, 1, 0));
+        run_operation(&mut machine, &open_op(name, 1, 0));
     }
     let names = |from: &str, limit| {
         let page = machine.producers().list(from, limit);
@@ -440,36 +470,42 @@ fn producers_are_listed_in_pages_ordered_by_name() {
 #[test]
 fn full_producer_table_rejects_new_names_and_evicts_none() {
     let mut machine = StateMachine::new(&genesis(2));
-    run(&mut machine, &open("a", 1, 0));
-    run(&mut machine, &open("b", 1, 0));
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    run_operation(&mut machine, &open_op("b", 1, 0));
     assert_eq!(
-        rejection(run(&mut machine, &open("c", 1, 0))),
+        rejection(run_operation(&mut machine, &open_op("c", 1, 0))),
         Rejection::TooMany { of: LimitedResourceKind::Names, limit: 2 }
     );
-    assert!(matches!(run(&mut machine, &open("a", 2, 1)), EvaluationResult::Write(_)));
+    assert!(matches!(run_operation(&mut machine, &open_op("a", 2, 1)), EvaluationResult::Write(_)));
 }
 
 #[test]
 fn an_id_that_was_never_granted_is_unknown() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
-    assert_eq!(rejection(run(&mut machine, &append(0, 1, 0, &["x"]))), Rejection::UnknownProducer);
-    assert_eq!(rejection(run(&mut machine, &append(2, 1, 0, &["x"]))), Rejection::UnknownProducer);
+    run_operation(&mut machine, &open_op("a", 1, 0));
+    assert_eq!(
+        rejection(run_operation(&mut machine, &append_op(0, 1, 0, &["x"]))),
+        Rejection::UnknownProducer
+    );
+    assert_eq!(
+        rejection(run_operation(&mut machine, &append_op(2, 1, 0, &["x"]))),
+        Rejection::UnknownProducer
+    );
 }
 
 #[test]
 fn effect_with_a_wrong_offset_is_a_mismatch() {
     let mut machine = machine();
-    run(&mut machine, &open("a", 1, 0));
+    run_operation(&mut machine, &open_op("a", 1, 0));
     let EvaluationResult::Write(EntryEffect::Append(mut written)) =
-        machine.evaluate(&append(1, 1, 0, &["x"]))
+        machine.evaluate(&append_op(1, 1, 0, &["x"]))
     else {
         panic!("the batch is the next one");
     };
     written.assignment.offset = Offset(7);
     let mismatch = machine.apply(&EntryEffect::Append(written)).unwrap_err().to_string();
     assert!(mismatch.contains("Offset(7)") && mismatch.contains("Offset(0)"), "{mismatch}");
-    assert_eq!(machine.end(), Offset(0), "nothing was applied");
+    assert_eq!(machine.end_offset(), Offset(0), "nothing was applied");
 }
 
 /// Returns the state after a round trip through a checkpoint.
@@ -483,13 +519,13 @@ fn checkpoint_round_trip(machine: &StateMachine) -> StateMachine {
 #[test]
 fn checkpoint_preserves_sessions_and_is_rejected_if_a_section_is_swapped() {
     let mut machine = machine();
-    run_at(&mut machine, 1000, &open("a", 1, 0));
+    run_operation_at(&mut machine, 1000, &open_op("a", 1, 0));
     let before = machine.encode();
-    run_at(&mut machine, 1000, &session(7, 500));
+    run_operation_at(&mut machine, 1000, &open_session_op(7, 500));
     let mut machine = checkpoint_round_trip(&machine);
-    assert!(matches!(run_at(&mut machine, 1499, &alive(2)), EvaluationResult::Write(_)));
-    let expire = Operation::EndSession(EndSession::expired(ProducerId(2)));
-    assert!(matches!(run_at(&mut machine, 1998, &expire), EvaluationResult::Reject(_)));
+    assert!(matches!(run_operation_at(&mut machine, 1499, &keep_alive_op(2)), EvaluationResult::Write(_)));
+    let expire = Operation::EndSession(EndSession::for_expiry(ProducerId(2)));
+    assert!(matches!(run_operation_at(&mut machine, 1998, &expire), EvaluationResult::Reject(_)));
     let mut mixed = machine.encode();
     mixed[3] = before[3].clone();
     let rejected =
@@ -524,16 +560,16 @@ proptest! {
                 assignment: entry_effects::AssignedSessionId { id },
             }),
             EntryEffect::KeepAlive(LoggedOp { op: KeepAliveRequest { sessions: vec![id] }, assignment: () }),
-            EntryEffect::EndSession(LoggedOp { op: EndSession::expired(id), assignment: () }),
+            EntryEffect::EndSession(LoggedOp { op: EndSession::for_expiry(id), assignment: () }),
         ];
         let mut end = entry_effects::ENTRY_DATA_HEADER_BYTES;
         for effect in &mut effects {
-            end += effect.bytes();
-            effect.set_end_position(end);
+            end += effect.encoded_bytes();
+            effect.set_end_byte_offset(end);
         }
-        let envelope = EntryDataHeader { level, log_time_ms: time, wall_ms: wall };
+        let envelope = EntryDataHeader { feature_level: level, log_time_ms: time, wall_ms: wall };
         let data = entry_effects::encode(envelope, &effects);
-        let read = EntryEffectIter::open(data).unwrap();
+        let read = EntryEffectIter::from_entry_data(data).unwrap();
         prop_assert_eq!(read.header, envelope);
         let read: Result<Vec<_>, _> = read.collect();
         prop_assert_eq!(read.unwrap(), effects.to_vec());
@@ -547,7 +583,7 @@ proptest! {
         if valid_header && bytes.len() >= 24 {
             bytes[..8].copy_from_slice(&[1, 0, 1, 0, 3, 0, 0, 0]);
         }
-        if let Ok(effects) = EntryEffectIter::open(Bytes::from(bytes)) {
+        if let Ok(effects) = EntryEffectIter::from_entry_data(Bytes::from(bytes)) {
             let read = effects.count();
             prop_assert!(read <= 3, "{read} effects where the header says 3");
         }

@@ -42,10 +42,10 @@ struct ModelProducer {
     /// The first sequence number and the content of every batch.
     batches: Vec<(u64, Vec<u8>)>,
     /// For each sequence number, the offset at which it is written, or `None` if it was aborted.
-    outcomes: Vec<Option<u64>>,
+    offset_by_sequence: Vec<Option<u64>>,
     /// For each sequence number, the epoch that wrote or aborted it.
-    writers: Vec<u64>,
-    retired: bool,
+    writer_epochs: Vec<u64>,
+    is_retired: bool,
 }
 
 /// The result that the model expects for an action.
@@ -62,25 +62,32 @@ enum Expected {
 }
 
 impl Model {
-    fn find(&mut self, name: u8) -> Option<&mut ModelProducer> {
+    fn find_producer(&mut self, name: u8) -> Option<&mut ModelProducer> {
         self.producers.iter_mut().find(|producer| producer.name == name)
     }
 
-    fn id(&self, name: u8) -> u64 {
+    fn producer_id(&self, name: u8) -> u64 {
         self.producers.iter().position(|producer| producer.name == name).map_or(99, |at| at as u64 + 1)
     }
 
-    fn open(&mut self, name: u8, instance: u8, expected: u64) -> bool {
-        let Some(producer) = self.find(name) else {
+    fn open_producer(&mut self, name: u8, instance: u8, expected: u64) -> bool {
+        let Some(producer) = self.find_producer(name) else {
             if expected == 0 {
-                let (batches, outcomes, writers) = (Vec::new(), Vec::new(), Vec::new());
-                let new =
-                    ModelProducer { name, epoch: 1, instance, batches, outcomes, writers, retired: false };
+                let (batches, offset_by_sequence, writer_epochs) = (Vec::new(), Vec::new(), Vec::new());
+                let new = ModelProducer {
+                    name,
+                    epoch: 1,
+                    instance,
+                    batches,
+                    offset_by_sequence,
+                    writer_epochs,
+                    is_retired: false,
+                };
                 self.producers.push(new);
             }
             return expected == 0;
         };
-        let granted = !producer.retired && producer.instance != instance && producer.epoch == expected;
+        let granted = !producer.is_retired && producer.instance != instance && producer.epoch == expected;
         if granted {
             producer.epoch += 1;
             producer.instance = instance;
@@ -90,18 +97,18 @@ impl Model {
 
     fn append(&mut self, name: u8, epoch: u64, first: u64, contents: &[u8]) -> Expected {
         let end = self.log.len() as u64;
-        let Some(producer) = self.find(name).filter(|producer| !producer.retired) else {
+        let Some(producer) = self.find_producer(name).filter(|producer| !producer.is_retired) else {
             return Expected::Reject;
         };
-        let next = producer.outcomes.len() as u64;
+        let next = producer.offset_by_sequence.len() as u64;
         let sequences = first..first + contents.len() as u64;
         let outcomes: Vec<_> =
-            sequences.clone().filter_map(|n| producer.outcomes.get(n as usize).copied()).collect();
+            sequences.clone().filter_map(|n| producer.offset_by_sequence.get(n as usize).copied()).collect();
         if outcomes.contains(&None) {
             return Expected::Reject;
         }
         if outcomes.len() == contents.len() {
-            if sequences.clone().any(|number| producer.writers[number as usize] > epoch) {
+            if sequences.clone().any(|number| producer.writer_epochs[number as usize] > epoch) {
                 return Expected::Reject;
             }
             return match producer.batches.iter().find(|(f, c)| *f == first && c.len() == contents.len()) {
@@ -116,30 +123,31 @@ impl Model {
             return Expected::Reject;
         }
         producer.batches.push((first, contents.to_vec()));
-        producer.outcomes.extend((end..).take(contents.len()).map(Some));
-        producer.writers.resize(producer.outcomes.len(), epoch);
+        producer.offset_by_sequence.extend((end..).take(contents.len()).map(Some));
+        producer.writer_epochs.resize(producer.offset_by_sequence.len(), epoch);
         self.log.extend(contents.iter().zip(first..).map(|(content, sequence)| (name, sequence, *content)));
         Expected::Write
     }
 
     fn abort(&mut self, name: u8, epoch: u64, through: u64) -> Expected {
-        let Some(producer) = self.find(name).filter(|producer| !producer.retired) else {
+        let Some(producer) = self.find_producer(name).filter(|producer| !producer.is_retired) else {
             return Expected::Reject;
         };
-        if let Some(outcome_of_sequence) = producer.outcomes.get(through as usize) {
+        if let Some(outcome_of_sequence) = producer.offset_by_sequence.get(through as usize) {
             return Expected::Resolved(*outcome_of_sequence);
         }
         if epoch != producer.epoch {
             return Expected::Reject;
         }
-        producer.outcomes.resize(through as usize + 1, None);
-        producer.writers.resize(producer.outcomes.len(), epoch);
+        producer.offset_by_sequence.resize(through as usize + 1, None);
+        producer.writer_epochs.resize(producer.offset_by_sequence.len(), epoch);
         Expected::Write
     }
 
     fn retire(&mut self, name: u8, epoch: u64) -> bool {
-        let producer = self.find(name).filter(|producer| producer.epoch == epoch && !producer.retired);
-        producer.map(|producer| producer.retired = true).is_some()
+        let producer =
+            self.find_producer(name).filter(|producer| producer.epoch == epoch && !producer.is_retired);
+        producer.map(|producer| producer.is_retired = true).is_some()
     }
 }
 
@@ -168,38 +176,38 @@ proptest! {
         for action in steps {
             match action {
                 Action::Open { name, instance, expected } => {
-                    let evaluation = run(&mut machine, &open(&format!("p{name}"), instance + 1, expected));
+                    let evaluation = run_operation(&mut machine, &open_op(&format!("p{name}"), instance + 1, expected));
                     let wrote = matches!(evaluation, EvaluationResult::Write(_));
-                    prop_assert_eq!(wrote, model.open(name, instance, expected), "{:?}", evaluation);
+                    prop_assert_eq!(wrote, model.open_producer(name, instance, expected), "{:?}", evaluation);
                 }
                 Action::Append { name, epoch, first, contents } => {
                     let values: Vec<String> = contents.iter().map(u8::to_string).collect();
                     let values: Vec<&str> = values.iter().map(String::as_str).collect();
                     let end = model.log.len() as u64;
-                    let evaluation = run(&mut machine, &append(model.id(name), epoch, first, &values));
+                    let evaluation = run_operation(&mut machine, &append_op(model.producer_id(name), epoch, first, &values));
                     prop_assert_eq!(outcome(&evaluation), model.append(name, epoch, first, &contents), "{:?}", evaluation);
                     if let EvaluationResult::Write(_) = evaluation {
-                        prop_assert_eq!(written_at(&evaluation), Offset(end));
+                        prop_assert_eq!(written_offset(&evaluation), Offset(end));
                     }
                 }
                 Action::Abort { name, epoch, through } => {
-                    let evaluation = run(&mut machine, &abort(model.id(name), epoch, through));
+                    let evaluation = run_operation(&mut machine, &abort_op(model.producer_id(name), epoch, through));
                     prop_assert_eq!(outcome(&evaluation), model.abort(name, epoch, through), "{:?}", evaluation);
                 }
                 Action::Retire { name, epoch } => {
-                    let evaluation = run(&mut machine, &retire(model.id(name), epoch));
+                    let evaluation = run_operation(&mut machine, &retire_op(model.producer_id(name), epoch));
                     let wrote = matches!(evaluation, EvaluationResult::Write(_));
                     prop_assert_eq!(wrote, model.retire(name, epoch), "{:?}", evaluation);
                 }
             }
-            prop_assert_eq!(machine.end(), Offset(model.log.len() as u64));
+            prop_assert_eq!(machine.end_offset(), Offset(model.log.len() as u64));
             machine = checkpoint_round_trip(&machine);
         }
         for producer in &model.producers {
             let info = machine.producers().describe(&format!("p{}", producer.name)).unwrap();
-            prop_assert_eq!((info.next, info.retired), (Sequence(producer.outcomes.len() as u64), producer.retired));
+            prop_assert_eq!((info.next, info.retired), (Sequence(producer.offset_by_sequence.len() as u64), producer.is_retired));
             let in_intervals = |at: u64| info.aborted.iter().any(|(first, end)| (first.0..end.0).contains(&at));
-            for (at, outcome_of_sequence) in (0..).zip(&producer.outcomes).filter(|_| !producer.retired) {
+            for (at, outcome_of_sequence) in (0..).zip(&producer.offset_by_sequence).filter(|_| !producer.is_retired) {
                 prop_assert_eq!(in_intervals(at), outcome_of_sequence.is_none(), "number {} of {:?}", at, info.aborted);
             }
         }
@@ -218,16 +226,16 @@ proptest! {
             let at = model.iter().position(|session_model| session_model.instance == which);
             let id = at.map_or(last_id + 9, |at| model[at].id);
             let (operation, expected) = match kind {
-                0 => (session(which, ttl_ms), at.is_none()),
-                1 => (alive(id), at.is_some_and(|at| !model[at].is_tracked)),
-                2 => (append(id, 1, at.map_or(0, |at| model[at].next), &["x"]), at.is_some()),
+                0 => (open_session_op(which, ttl_ms), at.is_none()),
+                1 => (keep_alive_op(id), at.is_some_and(|at| !model[at].is_tracked)),
+                2 => (append_op(id, 1, at.map_or(0, |at| model[at].next), &["x"]), at.is_some()),
                 4 => (Operation::ExtendSessions(ExtendSessions { sessions: vec![ProducerId(id)] }), at.is_some()),
                 _ => {
                     let is_due = at.is_some_and(|at| model[at].until_ms <= now_ms);
-                    (Operation::EndSession(EndSession::expired(ProducerId(id))), is_due)
+                    (Operation::EndSession(EndSession::for_expiry(ProducerId(id))), is_due)
                 }
             };
-            let evaluation = run_at(&mut machine, now_ms, &operation);
+            let evaluation = run_operation_at(&mut machine, now_ms, &operation);
             prop_assert_eq!(matches!(evaluation, EvaluationResult::Write(_)), expected, "{:?} at {} ms", evaluation, now_ms);
             match (kind, at) {
                 (0, None) => {

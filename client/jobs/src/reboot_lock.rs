@@ -274,7 +274,7 @@ impl RebootLock {
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
     pub async fn waiters(&self) -> Result<Vec<String>, KvError> {
-        let all = self.client.lock_entries(&self.queue_lock_name()).await?;
+        let all = self.client.locks().entries(&self.queue_lock_name()).await?;
         Ok(all.iter().map(|entry| String::from_utf8_lossy(&entry.value).into_owned()).collect())
     }
 

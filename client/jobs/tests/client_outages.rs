@@ -306,7 +306,7 @@ async fn run_operator(harness: Harness, client: Client) {
         client.call(TrimRequest { before: unread.unwrap_or(read), reclaim_now: true }).await.unwrap();
         sleep(harness.random_duration(0..8000)).await;
         for group in GROUPS {
-            for (lag, missed) in client.skip_trimmed(group).await.into_iter().flatten() {
+            for (lag, missed) in client.groups().skip_trimmed(group).await.into_iter().flatten() {
                 assert!(is_lossy, "FALSE ALARM: {lag:?}");
                 let skipped = &mut harness.state().skipped;
                 *skipped = (skipped.0 + missed, skipped.1 && lag.is_exact);

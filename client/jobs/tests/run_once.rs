@@ -241,9 +241,9 @@ fn new_task_costs_two_entries_and_leaves_no_lease() {
         }
         assert_eq!(entries().await - before, 100);
         try_join_all((0..2000).map(|number| succeed(client.once(format!("many/{number}"))))).await.unwrap();
-        assert_eq!(client.held_locks("").await.unwrap(), []);
+        assert_eq!(client.locks().held("").await.unwrap(), []);
         let running = start(client.once("last")).await;
-        let lease = client.held_locks("").await.unwrap()[0].1.lease;
+        let lease = client.locks().held("").await.unwrap()[0].1.lease;
         running.release().await.unwrap();
         sleep(11 * SECOND).await;
         let renewal = client.call(KeepAliveRequest { sessions: vec![lease.into()] }).await.unwrap();
@@ -279,6 +279,6 @@ fn lock_whose_release_failed_becomes_free_while_its_lease_lives_on() {
         process.reconnect();
         succeed(other.once("released").retry_on_any().wait(60 * SECOND)).await.unwrap();
         assert!(!running.validity().remaining().is_zero());
-        assert_eq!(other.held_locks("").await.unwrap().len(), 1);
+        assert_eq!(other.locks().held("").await.unwrap().len(), 1);
     });
 }

@@ -75,7 +75,7 @@ impl WeekendFault {
                 client.end().await.expect("an established connection keeps working");
                 cluster.break_connections();
                 sleep(3 * HOUR).await;
-                let link_error = client.health().borrow().link_error().unwrap().to_string();
+                let link_error = client.health().borrow().most_serious_link_error().unwrap().to_string();
                 assert!(link_error.contains("it has expired"), "{link_error}");
                 server.expire_certificate(false);
             }

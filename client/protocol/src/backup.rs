@@ -124,24 +124,24 @@ impl BackupFileWriter {
         file.put_u16_le(0);
         let mut writer = Self { crc: crc32fast::hash(&file) };
         let metadata = postcard::to_stdvec(metadata).expect("integers always serialize with postcard");
-        file.extend_from_slice(&writer.part(METADATA, &metadata));
+        file.extend_from_slice(&writer.encode_raw_part(METADATA, &metadata));
         (writer, file.freeze())
     }
 
     /// Encodes the next part.
-    pub fn add(&mut self, part: &BackupFilePart) -> Bytes {
+    pub fn encode_part(&mut self, part: &BackupFilePart) -> Bytes {
         match part {
-            BackupFilePart::State(chunk) => self.part(STATE, chunk),
-            BackupFilePart::Log(entries) => self.part(LOG, entries),
+            BackupFilePart::State(chunk) => self.encode_raw_part(STATE, chunk),
+            BackupFilePart::Log(entries) => self.encode_raw_part(LOG, entries),
         }
     }
 
     /// Returns the part that ends the file.
-    pub fn end(&mut self) -> Bytes {
-        self.part(END, &[])
+    pub fn encode_end_part(&mut self) -> Bytes {
+        self.encode_raw_part(END, &[])
     }
 
-    fn part(&mut self, kind: u32, content: &[u8]) -> Bytes {
+    fn encode_raw_part(&mut self, kind: u32, content: &[u8]) -> Bytes {
         assert!(content.len() <= PART_BYTES_MAX, "a part never exceeds the size of a broker response");
         let length = content.len() as u32;
         self.crc = checksum(self.crc, kind, length, content);
@@ -165,8 +165,8 @@ fn checksum(prev_crc: u32, kind: u32, length: u32, content: &[u8]) -> u32 {
 #[must_use]
 pub fn write_parts(metadata: &BackupMetadata, parts: &[BackupFilePart]) -> Vec<u8> {
     let (mut writer, begin) = BackupFileWriter::start(metadata);
-    let parts: Vec<Bytes> = parts.iter().map(|part| writer.add(part)).collect();
-    [vec![begin], parts, vec![writer.end()]].concat().concat()
+    let parts: Vec<Bytes> = parts.iter().map(|part| writer.encode_part(part)).collect();
+    [vec![begin], parts, vec![writer.encode_end_part()]].concat().concat()
 }
 
 /// Reads a backup file one part at a time, and verifies each checksum.
@@ -182,7 +182,7 @@ struct BackupPartReader<R> {
     reader: R,
     position: u64,
     /// The checksum of the previous part.
-    crc: u32,
+    previous_crc: u32,
 }
 
 impl<R: Read> BackupFileReader<R> {
@@ -206,8 +206,9 @@ impl<R: Read> BackupFileReader<R> {
             return Err(BackupFileError::NewerFormat { found });
         }
         let at = HEADER_BYTES as u64;
-        let mut parts = BackupPartReader { reader: from, position: at, crc: crc32fast::hash(&header) };
-        let (kind, content) = parts.next()?;
+        let mut parts =
+            BackupPartReader { reader: from, position: at, previous_crc: crc32fast::hash(&header) };
+        let (kind, content) = parts.next_part()?;
         match postcard::take_from_bytes(&content) {
             Ok((metadata, [])) if kind == METADATA => Ok(Self { parts, metadata, is_finished: false }),
             _ => Err(BackupFileError::Corrupt { at }),
@@ -237,7 +238,7 @@ impl<R: Read> BackupFileReader<R> {
             return Ok(None);
         }
         let at = self.parts.position;
-        match self.parts.next()? {
+        match self.parts.next_part()? {
             (STATE, content) => Ok(Some(BackupFilePart::State(content))),
             (LOG, content) => Ok(Some(BackupFilePart::Log(content))),
             (END, content) if content.is_empty() => {
@@ -255,24 +256,24 @@ impl<R: Read> BackupFileReader<R> {
 }
 
 impl<R: Read> BackupPartReader<R> {
-    fn next(&mut self) -> Result<(u32, Bytes), BackupFileError> {
+    fn next_part(&mut self) -> Result<(u32, Bytes), BackupFileError> {
         let begin = self.position;
         let mut header = [0; PART_HEADER_BYTES];
-        self.fill(&mut header)?;
+        self.read_exact(&mut header)?;
         let (kind, length, crc) = (u32_at(&header, 0), u32_at(&header, 4), u32_at(&header, 8));
         if length as usize > PART_BYTES_MAX {
             return Err(BackupFileError::Corrupt { at: begin });
         }
         let mut content = vec![0; length as usize];
-        self.fill(&mut content)?;
-        if checksum(self.crc, kind, length, &content) != crc {
+        self.read_exact(&mut content)?;
+        if checksum(self.previous_crc, kind, length, &content) != crc {
             return Err(BackupFileError::Corrupt { at: begin });
         }
-        self.crc = crc;
+        self.previous_crc = crc;
         Ok((kind, content.into()))
     }
 
-    fn fill(&mut self, into: &mut [u8]) -> Result<(), BackupFileError> {
+    fn read_exact(&mut self, into: &mut [u8]) -> Result<(), BackupFileError> {
         let read = read_up_to(&mut self.reader, into)
             .map_err(|source| BackupFileError::Io { at: self.position, source })?;
         self.position += read as u64;
@@ -303,7 +304,7 @@ mod tests {
     use super::*;
     use crate::{Offset, Revision, Timeline};
 
-    fn metadata() -> BackupMetadata {
+    fn sample_metadata() -> BackupMetadata {
         let (first, end, revision) = (Offset(10), Offset(908), Revision(9));
         BackupMetadata {
             cluster: ClusterId([7; 16]),
@@ -316,7 +317,7 @@ mod tests {
         }
     }
 
-    fn parts() -> Vec<BackupFilePart> {
+    fn sample_parts() -> Vec<BackupFilePart> {
         vec![
             BackupFilePart::State(Bytes::from_static(b"state")),
             BackupFilePart::Log(Bytes::from_static(b"some entries")),
@@ -324,8 +325,8 @@ mod tests {
         ]
     }
 
-    fn file() -> Vec<u8> {
-        write_parts(&metadata(), &parts())
+    fn sample_file() -> Vec<u8> {
+        write_parts(&sample_metadata(), &sample_parts())
     }
 
     fn read(file: &[u8]) -> Result<(BackupMetadata, Vec<BackupFilePart>), BackupFileError> {
@@ -339,21 +340,21 @@ mod tests {
 
     #[test]
     fn backup_file_round_trips() {
-        assert_eq!(read(&file()).unwrap(), (metadata(), parts()));
+        assert_eq!(read(&sample_file()).unwrap(), (sample_metadata(), sample_parts()));
     }
 
     /// Pins the backup file format. Backups are archived for years, so only a new format version may change these
     /// bytes.
     #[test]
     fn golden_bytes() {
-        let file = file();
+        let file = sample_file();
         assert_eq!(&file[..8], b"sqBK\x01\x00\x00\x00");
         assert_eq!((file.len(), crc32fast::hash(&file)), (145, 0x362d_b0c3));
     }
 
     #[test]
     fn detects_every_modified_byte_and_every_truncation() {
-        let file = file();
+        let file = sample_file();
         for at in 0..file.len() {
             let mut changed = file.clone();
             changed[at] ^= 0x10;
@@ -368,9 +369,10 @@ mod tests {
 
     #[test]
     fn detects_reordered_parts() {
-        let (mut writer, begin) = BackupFileWriter::start(&metadata());
-        let [state, one, other] = [&parts()[0], &parts()[1], &parts()[2]].map(|part| writer.add(part));
-        let swapped = [begin, state, other, one, writer.end()].concat();
+        let (mut writer, begin) = BackupFileWriter::start(&sample_metadata());
+        let [state, one, other] =
+            [&sample_parts()[0], &sample_parts()[1], &sample_parts()[2]].map(|part| writer.encode_part(part));
+        let swapped = [begin, state, other, one, writer.encode_end_part()].concat();
         assert!(matches!(read(&swapped), Err(BackupFileError::Corrupt { .. })));
     }
 }

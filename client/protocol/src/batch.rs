@@ -69,7 +69,7 @@ const DIGEST_OFFSET: usize = 48;
 /// - the timestamps and the topic, if any, fit after the records, and the topic has a valid name;
 /// - the checksum matches.
 ///
-/// Only [`Batch::records`], [`Batch::contents`] and [`Batch::check_records`] parse the records. They need an
+/// Only [`Batch::records`], [`Batch::encoded_records`] and [`Batch::check_records`] parse the records. They need an
 /// uncompressed batch: call [`Batch::decompressed`] first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
@@ -101,7 +101,7 @@ impl Batch {
     pub fn parse_trusted(bytes: Bytes) -> Result<Self, Rejection> {
         let len = bytes.len();
         if len > BATCH_BYTES_MAX {
-            return Err(too_large(InvalidRequestPart::Batch, len, BATCH_BYTES_MAX));
+            return Err(too_large_rejection(InvalidRequestPart::Batch, len, BATCH_BYTES_MAX));
         }
         if len < HEADER_BYTES {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Batch });
@@ -111,7 +111,7 @@ impl Batch {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Batch });
         }
         let batch = Self { bytes };
-        batch.check_count()?;
+        batch.check_record_count()?;
         if let Some(name) = batch.topic_bytes() {
             let malformed = |_| Rejection::Malformed { what: InvalidRequestPart::Topic };
             check_topic_name(str::from_utf8(name).map_err(malformed)?)?;
@@ -119,10 +119,10 @@ impl Batch {
         Ok(batch)
     }
 
-    fn check_count(&self) -> Result<(), Rejection> {
-        let count = self.count() as usize;
+    fn check_record_count(&self) -> Result<(), Rejection> {
+        let count = self.record_count() as usize;
         if count > BATCH_RECORDS_MAX {
-            return Err(too_large(InvalidRequestPart::Records, count, BATCH_RECORDS_MAX));
+            return Err(too_large_rejection(InvalidRequestPart::Records, count, BATCH_RECORDS_MAX));
         }
         // The smallest record takes one byte. Compressed records take at least their length prefix.
         let min_bytes =
@@ -174,10 +174,10 @@ impl Batch {
     /// The records keep their sequence numbers. The base timestamp stays too, because another one could widen the
     /// timestamps beyond the size limit of a batch.
     #[must_use]
-    pub fn without_first(&self, count: u32) -> Option<Bytes> {
-        let remaining = self.count().checked_sub(count).filter(|remaining| *remaining > 0)?;
+    pub fn without_first_records(&self, count: u32) -> Option<Bytes> {
+        let remaining = self.record_count().checked_sub(count).filter(|remaining| *remaining > 0)?;
         let plain = self.decompressed().ok()?;
-        let removed = plain.contents().take(count as usize);
+        let removed = plain.encoded_records().take(count as usize);
         let removed_bytes = removed.map(|content| content.ok().map(<[u8]>::len)).sum::<Option<usize>>()?;
         let records = &plain.bytes[HEADER_BYTES + removed_bytes..plain.records_end()];
         let compressed = self.is_compressed().then(|| compression::compress(records)).flatten();
@@ -203,17 +203,17 @@ impl Batch {
 
     /// Returns whether `is_wanted` accepts the index and key of any record. The batch must be uncompressed. Only the
     /// keys are read, because a broker calls this for millions of records.
-    pub(crate) fn has_key(
+    pub(crate) fn any_key_matches(
         &self,
         mut is_wanted: impl FnMut(u32, Option<&[u8]>) -> bool,
     ) -> Result<bool, Rejection> {
         let (records, mut at) = (&self.bytes[..self.records_end()], HEADER_BYTES);
-        for index in 0..self.count() {
-            let layout = RecordLayout::read(records, at)?;
+        for index in 0..self.record_count() {
+            let layout = RecordLayout::parse(records, at)?;
             if is_wanted(index, layout.key(records)) {
                 return Ok(true);
             }
-            at = layout.end;
+            at = layout.end_position;
         }
         Ok(false)
     }
@@ -226,7 +226,7 @@ impl Batch {
 
     /// Number of records.
     #[must_use]
-    pub fn count(&self) -> u32 {
+    pub fn record_count(&self) -> u32 {
         u32_at(&self.bytes, COUNT_OFFSET)
     }
 
@@ -258,7 +258,7 @@ impl Batch {
     /// Returns the sequence number after the last record.
     #[must_use]
     pub fn end_sequence(&self) -> Sequence {
-        self.first_sequence().plus(self.count().into())
+        self.first_sequence().plus(self.record_count().into())
     }
 
     /// Returns the timestamp to which the record timestamps are relative, in milliseconds since the Unix epoch.
@@ -288,7 +288,7 @@ impl Batch {
             batch: self,
             position: HEADER_BYTES,
             records_read: 0,
-            failed: false,
+            has_failed: false,
             error,
             topic: None,
         }
@@ -296,18 +296,18 @@ impl Batch {
 
     /// Iterates over the encoded bytes of each record (see `record.rs`). Equal records have equal bytes. The iterator
     /// ends after the first error. A compressed batch yields an error.
-    pub fn contents(&self) -> impl Iterator<Item = Result<&[u8], Rejection>> {
+    pub fn encoded_records(&self) -> impl Iterator<Item = Result<&[u8], Rejection>> {
         let records = &self.bytes[..self.records_end()];
         let (mut at, codec) = (Some(HEADER_BYTES), self.check_codec());
-        (0..self.count()).map_while(move |_| {
+        (0..self.record_count()).map_while(move |_| {
             let from = at?;
             if let Err(error) = &codec {
                 at = None;
                 return Some(Err(error.clone()));
             }
-            let layout = RecordLayout::read(records, from);
-            at = layout.as_ref().ok().map(|layout| layout.end);
-            Some(layout.map(|layout| &records[from..layout.end]))
+            let layout = RecordLayout::parse(records, from);
+            at = layout.as_ref().ok().map(|layout| layout.end_position);
+            Some(layout.map(|layout| &records[from..layout.end_position]))
         })
     }
 
@@ -320,8 +320,8 @@ impl Batch {
         self.check_codec()?;
         let end = self.records_end();
         let mut at = HEADER_BYTES;
-        for _ in 0..self.count() {
-            at = RecordLayout::read(&self.bytes[..end], at)?.end;
+        for _ in 0..self.record_count() {
+            at = RecordLayout::parse(&self.bytes[..end], at)?.end_position;
         }
         if at == end { Ok(()) } else { Err(Rejection::Malformed { what: InvalidRequestPart::Records }) }
     }
@@ -382,7 +382,7 @@ impl Batch {
 
     /// Returns the size of everything after the records: the timestamps and the topic.
     fn trailer_bytes(&self) -> usize {
-        let timestamps = self.count() as usize * self.timestamp_encoding().bytes_per_record();
+        let timestamps = self.record_count() as usize * self.timestamp_encoding().bytes_per_record();
         timestamps + self.topic_len().map_or(0, |len| len + 1)
     }
 
@@ -411,7 +411,7 @@ pub struct BatchRecordIter<'a> {
     batch: &'a Batch,
     position: usize,
     records_read: u32,
-    failed: bool,
+    has_failed: bool,
     /// The error to yield if the records cannot be read at all.
     error: Option<Rejection>,
     /// The topic that the yielded records share, from the first of them on.
@@ -420,32 +420,35 @@ pub struct BatchRecordIter<'a> {
 
 impl<'a> BatchRecordIter<'a> {
     /// Converts this into an iterator over records that borrow from the batch.
-    pub fn borrowed(mut self) -> impl Iterator<Item = Result<RecordRef<'a>, Rejection>> {
+    pub fn into_borrowed(mut self) -> impl Iterator<Item = Result<RecordRef<'a>, Rejection>> {
         let bytes = &self.batch.bytes;
         std::iter::from_fn(move || {
-            self.next_layout().map(|next| next.map(|(layout, timestamp)| layout.borrowed(bytes, timestamp)))
+            self.next_layout()
+                .map(|next| next.map(|(layout, timestamp)| layout.to_record_ref(bytes, timestamp)))
         })
     }
 
     /// Returns the layout and the timestamp of the next record.
     fn next_layout(&mut self) -> Option<Result<(RecordLayout, i64), Rejection>> {
         let end = self.batch.records_end();
-        if self.failed {
+        if self.has_failed {
             return None;
         }
         if let Some(rejection) = self.error.take() {
-            self.failed = true;
+            self.has_failed = true;
             return Some(Err(rejection));
         }
-        if self.records_read == self.batch.count() {
-            self.failed = self.position != end;
-            return self.failed.then_some(Err(Rejection::Malformed { what: InvalidRequestPart::Records }));
+        if self.records_read == self.batch.record_count() {
+            self.has_failed = self.position != end;
+            return self
+                .has_failed
+                .then_some(Err(Rejection::Malformed { what: InvalidRequestPart::Records }));
         }
-        let layout = RecordLayout::read(&self.batch.bytes[..end], self.position);
-        self.failed = layout.is_err();
+        let layout = RecordLayout::parse(&self.batch.bytes[..end], self.position);
+        self.has_failed = layout.is_err();
         Some(layout.map(|layout| {
             let timestamp = self.batch.timestamp(self.records_read);
-            self.position = layout.end;
+            self.position = layout.end_position;
             self.records_read += 1;
             (layout, timestamp)
         }))
@@ -460,7 +463,11 @@ impl Iterator for BatchRecordIter<'_> {
         if self.topic.is_none() {
             self.topic = self.batch.topic().map(Arc::from);
         }
-        Some(next.map(|(layout, timestamp)| layout.record(&self.batch.bytes, timestamp, self.topic.clone())))
+        Some(
+            next.map(|(layout, timestamp)| {
+                layout.to_record(&self.batch.bytes, timestamp, self.topic.clone())
+            }),
+        )
     }
 }
 
@@ -579,11 +586,12 @@ impl BatchBuilder {
         }
         let len = parts.encoded_len().map_err(BatchPushError::Record)? + self.topic_bytes();
         if HEADER_BYTES + len > BATCH_BYTES_MAX {
-            let rejection = too_large(InvalidRequestPart::Batch, HEADER_BYTES + len, BATCH_BYTES_MAX);
+            let rejection =
+                too_large_rejection(InvalidRequestPart::Batch, HEADER_BYTES + len, BATCH_BYTES_MAX);
             return Err(BatchPushError::Record(rejection));
         }
-        let bytes = self.buffer.len() + len + self.timestamps.bytes_with(timestamp);
-        if self.count() == self.records_max || (!self.is_empty() && bytes > self.bytes_max) {
+        let bytes = self.buffer.len() + len + self.timestamps.encoded_bytes_after_push(timestamp);
+        if self.record_count() == self.records_max || (!self.is_empty() && bytes > self.bytes_max) {
             return Err(BatchPushError::Full);
         }
         parts.encode(&mut self.buffer);
@@ -604,20 +612,20 @@ impl BatchBuilder {
 
     /// Number of records so far.
     #[must_use]
-    pub fn count(&self) -> usize {
+    pub fn record_count(&self) -> usize {
         self.timestamps.count()
     }
 
     /// Returns whether the batch has no records.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.count() == 0
+        self.record_count() == 0
     }
 
     /// Returns the uncompressed size in bytes that the batch would have if it were sealed now.
     #[must_use]
-    pub fn bytes(&self) -> usize {
-        self.buffer.len() + self.timestamps.bytes() + self.topic_bytes()
+    pub fn uncompressed_bytes(&self) -> usize {
+        self.buffer.len() + self.timestamps.encoded_bytes() + self.topic_bytes()
     }
 
     /// Compresses the records in place, if a codec is set and the result is smaller. Returns the codec that was used.
@@ -682,7 +690,7 @@ fn write_checksum(batch: &mut [u8]) {
     batch[CRC_OFFSET..LENGTH_OFFSET].copy_from_slice(&crc.to_le_bytes());
 }
 
-fn too_large(what: InvalidRequestPart, found: usize, limit: usize) -> Rejection {
+fn too_large_rejection(what: InvalidRequestPart, found: usize, limit: usize) -> Rejection {
     Rejection::TooLarge { what, found: found as u64, limit: limit as u64 }
 }
 

@@ -35,20 +35,20 @@ pub(super) const ALWAYS_SERIALIZES: &str = "a message without maps and reference
 /// # Panics
 ///
 /// Panics if the value contains a map or a sequence of unknown length.
-pub fn put<T: Serialize>(value: &T, into: &mut BytesMut) {
+pub fn encode_into<T: Serialize>(value: &T, into: &mut BytesMut) {
     postcard::serialize_with_flavor(value, BufferWriter(into)).expect(ALWAYS_SERIALIZES);
 }
 
-/// Returns the number of bytes that [`put`] would append.
+/// Returns the number of bytes that [`encode_into`] would append.
 ///
 /// # Panics
 ///
-/// Panics if the value contains a map or a sequence of unknown length, like [`put`].
-pub fn size_of<T: Serialize>(value: &T) -> usize {
+/// Panics if the value contains a map or a sequence of unknown length, like [`encode_into`].
+pub fn encoded_size<T: Serialize>(value: &T) -> usize {
     postcard::serialize_with_flavor(value, Size::default()).expect(ALWAYS_SERIALIZES)
 }
 
-/// Decodes a value that [`put`] encoded. The value must use all of `bytes`.
+/// Decodes a value that [`encode_into`] encoded. The value must use all of `bytes`.
 ///
 /// # Errors
 ///

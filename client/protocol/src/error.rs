@@ -3,7 +3,7 @@
 //!
 //! A rejection applies to **one attempt**. Except for [`Rejection::OutcomeUnknown`], it guarantees that this attempt
 //! wrote nothing and never will. An earlier attempt with the same sequence number may still have been written.
-//! [`Rejection::class`] says what a client may do next.
+//! [`Rejection::retry_class`] says what a client may do next.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use thiserror::Error;
 use super::{
     BrokerId, Epoch, FenceScope, LeaseId, LimitedResourceKind, Offset, Revision, SegmentResourceKind,
     Sequence, Timeline, Token, TopicError,
-    encoding::{decode_prefix, put},
+    encoding::{decode_prefix, encode_into},
 };
 
 /// Whether and how a client may retry after a [`Rejection`].
@@ -33,7 +33,7 @@ pub enum RetryClass {
 /// The error response of a broker.
 ///
 /// A rejection applies to one attempt. Except for [`Rejection::OutcomeUnknown`], that attempt changed nothing.
-/// [`Rejection::class`] says whether to retry.
+/// [`Rejection::retry_class`] says whether to retry.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Rejection {
@@ -154,7 +154,7 @@ pub enum Rejection {
         topic: Option<String>,
     },
     /// A part of the request exceeds its limit.
-    #[error("{what} is {found}{}, but the limit is {limit}{}", .what.unit(), .what.advice())]
+    #[error("{what} is {found}{}, but the limit is {limit}{}", .what.size_unit(), .what.too_large_advice())]
     TooLarge {
         /// The part that is too large.
         what: InvalidRequestPart,
@@ -415,7 +415,8 @@ pub enum Rejection {
 impl Rejection {
     /// Returns whether and how a client may retry.
     #[must_use]
-    pub fn class(&self) -> RetryClass {
+    #[doc(hidden)]
+    pub fn retry_class(&self) -> RetryClass {
         match self {
             Self::NotLeader { .. } | Self::ReplicaBehind | Self::LogUnreadable { .. } => {
                 RetryClass::OtherBroker
@@ -426,7 +427,7 @@ impl Rejection {
             | Self::QuotaExceeded { .. } => RetryClass::Backoff,
             Self::TooMany { of: LimitedResourceKind::BulkDeletions, .. } => RetryClass::Backoff,
             Self::OutcomeUnknown => RetryClass::Unknown,
-            Self::MembershipChange { reason, .. } => reason.class(),
+            Self::MembershipChange { reason, .. } => reason.retry_class(),
             Self::Unrecognized { class, .. } => *class,
             Self::DeadlinePassed { .. }
             | Self::Fenced { .. }
@@ -550,7 +551,7 @@ pub enum MembershipError {
 }
 
 impl MembershipError {
-    fn class(self) -> RetryClass {
+    fn retry_class(self) -> RetryClass {
         match self {
             Self::ChangeInProgress
             | Self::Unreachable
@@ -602,10 +603,10 @@ impl std::fmt::Display for MembershipError {
 /// The wire format of a rejection: its class and message, which every version can decode, then its code and fields.
 impl Rejection {
     pub(super) fn encode(&self, body: &mut BytesMut) {
-        put(&(self.class(), self.to_string()), body);
+        encode_into(&(self.retry_class(), self.to_string()), body);
         match self {
-            Self::Unrecognized { code, .. } => put(code, body),
-            known => put(known, body),
+            Self::Unrecognized { code, .. } => encode_into(code, body),
+            known => encode_into(known, body),
         }
     }
 
@@ -677,8 +678,6 @@ pub enum InvalidRequestPart {
     Member,
     /// The CPU budget of a transaction. See [`TRANSACTION_WORK_UNITS_MAX`](super::limits::TRANSACTION_WORK_UNITS_MAX).
     WorkUnits,
-    /// The result of a step of a job.
-    StepResult,
     /// A transaction that writes to the audit log.
     Audit,
     /// The bulk deletions of one transaction.
@@ -696,7 +695,7 @@ pub enum InvalidRequestPart {
 impl InvalidRequestPart {
     /// Returns the unit that follows the size in the message of [`Rejection::TooLarge`]. It is empty for a count, or if
     /// this part has several limits.
-    fn unit(self) -> &'static str {
+    fn size_unit(self) -> &'static str {
         match self {
             Self::Body
             | Self::Hello
@@ -706,8 +705,7 @@ impl InvalidRequestPart {
             | Self::Note
             | Self::Topic
             | Self::Transaction
-            | Self::LeaseKeys
-            | Self::StepResult => " bytes",
+            | Self::LeaseKeys => " bytes",
             Self::Deadline | Self::History => " ms",
             Self::WorkUnits => " work units or more",
             _ => "",
@@ -715,7 +713,7 @@ impl InvalidRequestPart {
     }
 
     /// Returns the advice that ends the message of [`Rejection::TooLarge`].
-    fn advice(self) -> &'static str {
+    fn too_large_advice(self) -> &'static str {
         match self {
             Self::Tokens => ": write to fewer fenced scopes",
             Self::WorkUnits => ": read, compare or delete less at a time",
@@ -751,7 +749,6 @@ impl std::fmt::Display for InvalidRequestPart {
             Self::LeaseKeys => "the total size of the keys attached to one lease",
             Self::Sessions => "list of sessions",
             Self::Member => "id or address of a member",
-            Self::StepResult => "the result of a step",
             Self::Audit => "transaction: only the brokers can write to the audit log",
             Self::WorkUnits => "the work of the transaction",
             Self::BulkDeletions => "the number of deleted ranges with more than 1024 keys",

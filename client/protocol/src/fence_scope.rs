@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     InvalidRequestPart, Rejection, check_topic_name,
-    limits::{KV_KEY_BYTES_MAX, check_limit, check_name},
+    limits::{KV_KEY_BYTES_MAX, check_limit, check_producer_name},
 };
 
 /// The keys, producer or topic that a fence protects. Only requests with the current fencing token may write to them.
@@ -54,7 +54,7 @@ impl FenceScope {
                 Err(Rejection::Malformed { what: InvalidRequestPart::Scope })
             }
             Self::Prefix(prefix) => check_limit(InvalidRequestPart::Key, prefix.len(), KV_KEY_BYTES_MAX),
-            Self::Producer(name) => check_name(name),
+            Self::Producer(name) => check_producer_name(name),
             Self::Topic(name) => check_topic_name(name),
             Self::Log => Ok(()),
         }

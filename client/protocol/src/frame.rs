@@ -98,7 +98,7 @@ const HEAD_BYTES_TYPICAL: usize = 128;
 ///
 /// # Errors
 /// Returns [`Rejection::TooLarge`] if the body or the payload exceeds the limit for `kind`.
-pub(super) fn header<'a>(
+pub(super) fn encode_header<'a>(
     kind: u16,
     id: RequestId,
     body: impl Iterator<Item = &'a [u8]> + Clone,
@@ -132,7 +132,7 @@ pub(super) fn put_head(
     let start = into.len();
     into.put_bytes(0, HEADER_BYTES);
     body(into);
-    let header = header(kind, id, std::iter::once(&into[start + HEADER_BYTES..]), payload_bytes);
+    let header = encode_header(kind, id, std::iter::once(&into[start + HEADER_BYTES..]), payload_bytes);
     match header {
         Ok(header) => into[start..start + HEADER_BYTES].copy_from_slice(&header),
         Err(_) => into.truncate(start),
@@ -164,11 +164,11 @@ impl WriteBuffer {
             self.coalesced.extend_from_slice(&chunk);
         } else {
             self.flush_coalesced();
-            self.put(chunk);
+            self.push_uncoalesced(chunk);
         }
     }
 
-    fn put(&mut self, chunk: Bytes) {
+    fn push_uncoalesced(&mut self, chunk: Bytes) {
         self.chunks_bytes += chunk.len();
         self.chunks.push(chunk);
     }
@@ -176,7 +176,7 @@ impl WriteBuffer {
     fn flush_coalesced(&mut self) {
         if !self.coalesced.is_empty() {
             let small = self.coalesced.split().freeze();
-            self.put(small);
+            self.push_uncoalesced(small);
         }
     }
 
@@ -193,7 +193,7 @@ impl WriteBuffer {
     }
 
     /// Removes and returns all chunks. Keeps the unused capacity for later chunks.
-    pub fn take(&mut self) -> Vec<Bytes> {
+    pub fn take_chunks(&mut self) -> Vec<Bytes> {
         self.flush_coalesced();
         if self.coalesced.capacity() == 0 {
             self.coalesced.reserve(COALESCE_BUFFER_BYTES);
@@ -273,8 +273,8 @@ pub enum FrameError {
 #[derive(Debug, Default)]
 pub struct FrameDecoder {
     chunks: VecDeque<Bytes>,
-    buffered: usize,
-    head: Option<PartialFrame>,
+    buffered_bytes: usize,
+    partial_frame: Option<PartialFrame>,
     error: Option<FrameError>,
 }
 
@@ -299,7 +299,7 @@ impl FrameDecoder {
     /// Adds the next bytes of the stream. Call [`FrameDecoder::next`] until it returns `None` before the next push.
     pub fn push(&mut self, chunk: Bytes) {
         if !chunk.is_empty() {
-            self.buffered += chunk.len();
+            self.buffered_bytes += chunk.len();
             self.chunks.push_back(chunk);
         }
     }
@@ -317,7 +317,7 @@ impl FrameDecoder {
         if let Some(error) = &self.error {
             return Err(error.clone());
         }
-        let next = self.advance();
+        let next = self.decode_next();
         if let Err(error) = &next {
             self.error = Some(error.clone());
             self.chunks.clear();
@@ -328,33 +328,34 @@ impl FrameDecoder {
     /// Returns whether no partial frame is buffered, so that the stream may end here.
     #[must_use]
     pub fn is_between_frames(&self) -> bool {
-        self.head.is_none() && self.buffered == 0
+        self.partial_frame.is_none() && self.buffered_bytes == 0
     }
 
-    fn advance(&mut self) -> Result<Option<RawFrame>, FrameError> {
-        if self.head.is_none() {
+    fn decode_next(&mut self) -> Result<Option<RawFrame>, FrameError> {
+        if self.partial_frame.is_none() {
             let Some(header) = self.take_header() else { return Ok(None) };
-            self.head = Some(PartialFrame::read(&header)?);
+            self.partial_frame = Some(PartialFrame::parse_header(&header)?);
         }
-        let head = self.head.as_ref().expect("the header has been read");
+        let head = self.partial_frame.as_ref().expect("the header has been read");
         if head.verified_body.is_none() {
             let len = head.body_bytes;
-            let Some(body) = self.take(len) else { return Ok(None) };
-            self.head.as_mut().expect("as above").check(body)?;
+            let Some(body) = self.take_bytes(len) else { return Ok(None) };
+            self.partial_frame.as_mut().expect("as above").verify_body(body)?;
         }
-        let len = self.head.as_ref().expect("as above").payload_bytes;
-        let Some(payload) = self.take(len) else { return Ok(None) };
-        let PartialFrame { kind, id, verified_body: checked, .. } = self.head.take().expect("as above");
+        let len = self.partial_frame.as_ref().expect("as above").payload_bytes;
+        let Some(payload) = self.take_bytes(len) else { return Ok(None) };
+        let PartialFrame { kind, id, verified_body: checked, .. } =
+            self.partial_frame.take().expect("as above");
         let body = checked.expect("checked before the payload is taken");
         Ok(Some(RawFrame { kind, id, body, payload }))
     }
 
     /// Removes and returns the next header, if it is fully buffered.
     fn take_header(&mut self) -> Option<[u8; HEADER_BYTES]> {
-        if self.buffered < HEADER_BYTES {
+        if self.buffered_bytes < HEADER_BYTES {
             return None;
         }
-        self.buffered -= HEADER_BYTES;
+        self.buffered_bytes -= HEADER_BYTES;
         let (mut header, mut filled) = ([0; HEADER_BYTES], 0);
         while filled < HEADER_BYTES {
             let chunk = self.chunks.front_mut().expect("`buffered` counts the bytes in `chunks`");
@@ -369,11 +370,11 @@ impl FrameDecoder {
     }
 
     /// Removes and returns the next `len` bytes, if they are buffered. Copies them only if they span several chunks.
-    fn take(&mut self, len: usize) -> Option<Bytes> {
-        if self.buffered < len {
+    fn take_bytes(&mut self, len: usize) -> Option<Bytes> {
+        if self.buffered_bytes < len {
             return None;
         }
-        self.buffered -= len;
+        self.buffered_bytes -= len;
         if len == 0 {
             return Some(Bytes::new());
         }
@@ -397,7 +398,7 @@ impl FrameDecoder {
 }
 
 impl PartialFrame {
-    fn read(bytes: &[u8; HEADER_BYTES]) -> Result<Self, FrameError> {
+    fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<Self, FrameError> {
         let counted = *bytes.first_chunk().expect("the header is longer");
         let mut fields = &bytes[..];
         let length = fields.get_u32_le() as usize;
@@ -431,7 +432,7 @@ impl PartialFrame {
         })
     }
 
-    fn check(&mut self, body: Bytes) -> Result<(), FrameError> {
+    fn verify_body(&mut self, body: Bytes) -> Result<(), FrameError> {
         let (expected, found) = (self.crc, checksum(&self.header, std::iter::once(&body[..])));
         if expected != found {
             return Err(FrameError::BadChecksum { expected, found });

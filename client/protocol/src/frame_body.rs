@@ -20,10 +20,10 @@ use serde::Serialize;
 use super::{
     ClientHello, InvalidRequestPart, ProtocolFeature, Rejection, Request, RequestId, RequestMetadata,
     Response, ServerHello,
-    encoding::{ALWAYS_SERIALIZES, decode_exact, decode_prefix, put, size_of},
+    encoding::{ALWAYS_SERIALIZES, decode_exact, decode_prefix, encode_into, encoded_size},
     frame::{
-        CLIENT_HELLO, COALESCE_BYTES_MAX, Frame, FrameError, RawFrame, SERVER_HELLO, WriteBuffer, header,
-        payload_bytes_max, put_head,
+        CLIENT_HELLO, COALESCE_BYTES_MAX, Frame, FrameError, RawFrame, SERVER_HELLO, WriteBuffer,
+        encode_header, payload_bytes_max, put_head,
     },
     kv::{KeyPage, KeyValue},
     limits::{CLIENT_NAME_BYTES_MAX, SOFTWARE_BYTES_MAX, check_limit},
@@ -36,7 +36,7 @@ use super::{
 ///
 /// Returns [`Rejection::TooLarge`] if the hello does not fit in a frame.
 pub fn encode_client_hello(hello: &ClientHello) -> Result<Frame, Rejection> {
-    Frame::build(CLIENT_HELLO, RequestId::NONE, Vec::new(), |body| put(hello, body))
+    Frame::build(CLIENT_HELLO, RequestId::NONE, Vec::new(), |body| encode_into(hello, body))
 }
 
 /// Encodes the broker's response to a client hello.
@@ -45,7 +45,7 @@ pub fn encode_client_hello(hello: &ClientHello) -> Result<Frame, Rejection> {
 ///
 /// Returns [`Rejection::TooLarge`] if the hello does not fit in a frame.
 pub fn encode_server_hello(hello: &ServerHello) -> Result<Frame, Rejection> {
-    Frame::build(SERVER_HELLO, RequestId::NONE, Vec::new(), |body| put(hello, body))
+    Frame::build(SERVER_HELLO, RequestId::NONE, Vec::new(), |body| encode_into(hello, body))
 }
 
 /// Encodes a request as a frame.
@@ -66,8 +66,8 @@ pub fn encode_request(
         _ => Vec::new(),
     };
     Frame::build(request.opcode(), id, payload, |body| {
-        put(&(size_of(context) as u32), body);
-        put(context, body);
+        encode_into(&(encoded_size(context) as u32), body);
+        encode_into(context, body);
         request.encode(body);
     })
 }
@@ -78,8 +78,8 @@ pub fn encode_request(
 ///
 /// Returns [`Rejection::TooLarge`] if the response does not fit in a frame. Only a delivery can be that large.
 pub fn encode_response(id: RequestId, response: &Response) -> Result<Frame, Rejection> {
-    if let Some(body) = body_with_values(response) {
-        let head = header(response.frame_kind(), id, body.iter().map(|chunk| &chunk[..]), 0)?;
+    if let Some(body) = encode_with_large_values(response) {
+        let head = encode_header(response.frame_kind(), id, body.iter().map(|chunk| &chunk[..]), 0)?;
         return Ok(Frame { head: Bytes::copy_from_slice(&head), payload: body });
     }
     let payload = match response {
@@ -104,9 +104,9 @@ pub fn put_response(into: &mut WriteBuffer, id: RequestId, response: &Response) 
         Rejection::TooLarge { found, limit, .. } => Rejection::ResponseTooLarge { found, limit },
         other => other,
     };
-    if let Some(body) = body_with_values(response) {
-        let head =
-            header(response.frame_kind(), id, body.iter().map(|chunk| &chunk[..]), 0).map_err(too_large)?;
+    if let Some(body) = encode_with_large_values(response) {
+        let head = encode_header(response.frame_kind(), id, body.iter().map(|chunk| &chunk[..]), 0)
+            .map_err(too_large)?;
         into.push(Bytes::copy_from_slice(&head));
         body.into_iter().for_each(|chunk| into.push(chunk));
         return Ok(());
@@ -117,7 +117,7 @@ pub fn put_response(into: &mut WriteBuffer, id: RequestId, response: &Response) 
 
 /// Encodes a response that has large values as chunks, without copying the values. A broker can have thousands of such
 /// responses in flight, and the values are already in its log. Returns `None` for all other responses.
-fn body_with_values(response: &Response) -> Option<Vec<Bytes>> {
+fn encode_with_large_values(response: &Response) -> Option<Vec<Bytes>> {
     fn all(page: &KeyPage) -> impl Iterator<Item = &KeyValue> {
         page.items.iter()
     }
@@ -219,7 +219,7 @@ impl RawFrame {
     /// # Errors
     ///
     /// Returns the rejection to send if the request is invalid or unsupported. The stream stays usable.
-    pub fn request(self) -> Result<(RequestId, RequestMetadata, Request), (RequestId, Rejection)> {
+    pub fn into_request(self) -> Result<(RequestId, RequestMetadata, Request), (RequestId, Rejection)> {
         let id = self.id;
         let (context, request) = self.read_request().map_err(|rejection| (id, rejection))?;
         Ok((id, context, request))
@@ -252,7 +252,7 @@ impl RawFrame {
     ///
     /// Returns [`FrameError::InvalidResponse`] if the frame is not a response that this version can decode. The caller
     /// must close the stream.
-    pub fn response(self) -> Result<(RequestId, Response), FrameError> {
+    pub fn into_response(self) -> Result<(RequestId, Response), FrameError> {
         let (id, kind) = (self.id, self.kind);
         self.read_response().map(|response| (id, response)).ok_or(FrameError::InvalidResponse { kind })
     }
@@ -271,7 +271,7 @@ impl RawFrame {
     /// # Errors
     ///
     /// Returns the rejection to send if the frame is not a valid hello. The broker then closes the connection.
-    pub fn client_hello(self) -> Result<ClientHello, Rejection> {
+    pub fn into_client_hello(self) -> Result<ClientHello, Rejection> {
         if self.kind != CLIENT_HELLO {
             return Err(Rejection::Unsupported { what: ProtocolFeature::Kind(self.kind) });
         }
@@ -293,7 +293,7 @@ impl RawFrame {
     ///
     /// Returns the broker's rejection if it rejected the client hello. Returns [`Rejection::Malformed`] or
     /// [`Rejection::Unsupported`] if the frame is not a hello.
-    pub fn server_hello(self) -> Result<ServerHello, Rejection> {
+    pub fn into_server_hello(self) -> Result<ServerHello, Rejection> {
         let malformed = Rejection::Malformed { what: InvalidRequestPart::Hello };
         self.check_payload_size()?;
         match self.kind {

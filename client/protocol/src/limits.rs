@@ -112,7 +112,7 @@ pub fn check_limit(what: InvalidRequestPart, found: usize, limit: usize) -> Resu
 }
 
 /// Validates a producer name. Names that start with a zero byte are reserved.
-pub(super) fn check_name(name: &str) -> Result<(), Rejection> {
+pub(super) fn check_producer_name(name: &str) -> Result<(), Rejection> {
     check_limit(InvalidRequestPart::Name, name.len(), NAME_BYTES_MAX)?;
     if name.is_empty() || name.starts_with('\0') {
         return Err(Rejection::Malformed { what: InvalidRequestPart::Name });

@@ -169,17 +169,17 @@ impl RecordParts<'_> {
         let headers = if self.headers.is_empty() { 0 } else { HEADERS };
         out.put_u8(key | tombstone | headers);
         if let Some(key) = self.key {
-            put_prefixed(out, key);
+            put_length_prefixed(out, key);
         }
         if !self.headers.is_empty() {
             put_varint(out, self.headers.len());
         }
         for header in self.headers {
-            put_prefixed(out, &header.name);
-            put_prefixed(out, &header.value);
+            put_length_prefixed(out, &header.name);
+            put_length_prefixed(out, &header.value);
         }
         if let Some(value) = self.value {
-            put_prefixed(out, value);
+            put_length_prefixed(out, value);
         }
     }
 }
@@ -192,40 +192,40 @@ pub(super) struct RecordLayout {
     headers_start: usize,
     value: Option<Range<usize>>,
     /// The position after the record's last byte.
-    pub(super) end: usize,
+    pub(super) end_position: usize,
 }
 
 impl RecordLayout {
     /// Parses the layout of the record at `at`, which must end within `bytes`. Does not allocate.
     #[inline(always)]
-    pub(super) fn read(bytes: &[u8], at: usize) -> Result<Self, Rejection> {
+    pub(super) fn parse(bytes: &[u8], at: usize) -> Result<Self, Rejection> {
         let mut cursor = RecordCursor { bytes, position: at };
-        let flags = cursor.byte(InvalidRequestPart::Records)?;
+        let flags = cursor.read_byte(InvalidRequestPart::Records)?;
         if flags & !KNOWN_FLAGS != 0 {
             return Err(Rejection::Unsupported { what: ProtocolFeature::Flags(flags.into()) });
         }
         let key = if flags & KEY != 0 {
-            Some(cursor.length_prefixed(InvalidRequestPart::Key, KEY_BYTES_MAX)?)
+            Some(cursor.read_length_prefixed(InvalidRequestPart::Key, KEY_BYTES_MAX)?)
         } else {
             None
         };
         let header_count =
-            if flags & HEADERS != 0 { cursor.varint(InvalidRequestPart::Headers)? } else { 0 };
+            if flags & HEADERS != 0 { cursor.read_varint(InvalidRequestPart::Headers)? } else { 0 };
         check_limit(InvalidRequestPart::Headers, header_count, HEADERS_MAX)?;
         if flags & HEADERS != 0 && header_count == 0 {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Headers });
         }
         let headers_at = cursor.position;
         for _ in 0..header_count {
-            cursor.length_prefixed(InvalidRequestPart::Headers, HEADER_NAME_BYTES_MAX)?;
-            cursor.length_prefixed(InvalidRequestPart::Headers, BATCH_BYTES_MAX)?;
+            cursor.read_length_prefixed(InvalidRequestPart::Headers, HEADER_NAME_BYTES_MAX)?;
+            cursor.read_length_prefixed(InvalidRequestPart::Headers, BATCH_BYTES_MAX)?;
         }
         let value = if flags & TOMBSTONE == 0 {
-            Some(cursor.length_prefixed(InvalidRequestPart::Records, BATCH_BYTES_MAX)?)
+            Some(cursor.read_length_prefixed(InvalidRequestPart::Records, BATCH_BYTES_MAX)?)
         } else {
             None
         };
-        Ok(Self { key, header_count, headers_start: headers_at, value, end: cursor.position })
+        Ok(Self { key, header_count, headers_start: headers_at, value, end_position: cursor.position })
     }
 
     /// Returns the key. `bytes` must be the buffer that the layout was parsed from.
@@ -234,7 +234,7 @@ impl RecordLayout {
     }
 
     /// Returns the record as slices of `bytes`, which must be the buffer that the layout was parsed from.
-    pub(super) fn record(&self, bytes: &Bytes, timestamp: i64, topic: Option<Arc<str>>) -> Record {
+    pub(super) fn to_record(&self, bytes: &Bytes, timestamp: i64, topic: Option<Arc<str>>) -> Record {
         Record {
             timestamp,
             topic,
@@ -245,13 +245,13 @@ impl RecordLayout {
     }
 
     /// Returns the record, borrowed from `bytes`, which must be the buffer that the layout was parsed from.
-    pub(super) fn borrowed<'a>(&self, bytes: &'a [u8], timestamp: i64) -> RecordRef<'a> {
+    pub(super) fn to_record_ref<'a>(&self, bytes: &'a [u8], timestamp: i64) -> RecordRef<'a> {
         RecordRef {
             timestamp,
             key: self.key(bytes),
             value: self.value.clone().map(|range| &bytes[range]),
             header_count: self.header_count,
-            headers: &bytes[self.headers_start..self.end],
+            headers: &bytes[self.headers_start..self.end_position],
         }
     }
 
@@ -274,7 +274,7 @@ fn header_ranges(
     let mut cursor = RecordCursor { bytes, position: at };
     let mut next_range = move || {
         cursor
-            .length_prefixed(InvalidRequestPart::Headers, BATCH_BYTES_MAX)
+            .read_length_prefixed(InvalidRequestPart::Headers, BATCH_BYTES_MAX)
             .expect("the headers were validated with the record layout")
     };
     (0..count).map(move |_| (next_range(), next_range()))
@@ -287,7 +287,7 @@ struct RecordCursor<'a> {
 
 impl RecordCursor<'_> {
     #[inline(always)]
-    fn byte(&mut self, what: InvalidRequestPart) -> Result<u8, Rejection> {
+    fn read_byte(&mut self, what: InvalidRequestPart) -> Result<u8, Rejection> {
         // Avoid `ok_or` here: it would build and drop a rejection for every byte.
         let Some(&byte) = self.bytes.get(self.position) else { return Err(Rejection::Malformed { what }) };
         self.position += 1;
@@ -295,10 +295,10 @@ impl RecordCursor<'_> {
     }
 
     #[inline(always)]
-    fn varint(&mut self, what: InvalidRequestPart) -> Result<usize, Rejection> {
+    fn read_varint(&mut self, what: InvalidRequestPart) -> Result<usize, Rejection> {
         let mut value = 0u64;
         for shift in [0, 7, 14, 21, 28] {
-            let byte = self.byte(what)?;
+            let byte = self.read_byte(what)?;
             value |= u64::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {
                 let overlong = byte == 0 && shift != 0;
@@ -313,8 +313,12 @@ impl RecordCursor<'_> {
 
     /// Reads a length prefix, and returns the range of that many following bytes.
     #[inline(always)]
-    fn length_prefixed(&mut self, what: InvalidRequestPart, limit: usize) -> Result<Range<usize>, Rejection> {
-        let len = self.varint(what)?;
+    fn read_length_prefixed(
+        &mut self,
+        what: InvalidRequestPart,
+        limit: usize,
+    ) -> Result<Range<usize>, Rejection> {
+        let len = self.read_varint(what)?;
         check_limit(what, len, limit)?;
         let start = self.position;
         if len > self.bytes.len() - start {
@@ -329,7 +333,7 @@ fn prefixed_len(bytes: &[u8]) -> usize {
     varint_len(bytes.len()) + bytes.len()
 }
 
-fn put_prefixed(out: &mut BytesMut, bytes: &[u8]) {
+fn put_length_prefixed(out: &mut BytesMut, bytes: &[u8]) {
     put_varint(out, bytes.len());
     out.put_slice(bytes);
 }
@@ -353,15 +357,15 @@ mod tests {
 
     use super::*;
 
-    fn layout(bytes: &[u8]) -> Result<RecordLayout, Rejection> {
-        RecordLayout::read(bytes, 0)
+    fn parse_layout(bytes: &[u8]) -> Result<RecordLayout, Rejection> {
+        RecordLayout::parse(bytes, 0)
     }
 
     #[test]
     fn overlong_varint_is_rejected() {
-        assert!(layout(&[0, 1, b'x']).is_ok());
+        assert!(parse_layout(&[0, 1, b'x']).is_ok());
         assert_eq!(
-            layout(&[0, 0x81, 0, b'x']).unwrap_err(),
+            parse_layout(&[0, 0x81, 0, b'x']).unwrap_err(),
             Rejection::Malformed { what: InvalidRequestPart::Records }
         );
     }
@@ -369,24 +373,27 @@ mod tests {
     #[test]
     fn a_varint_beyond_32_bits_is_rejected() {
         assert_eq!(
-            layout(&[0, 0xff, 0xff, 0xff, 0xff, 0x1f]).unwrap_err(),
+            parse_layout(&[0, 0xff, 0xff, 0xff, 0xff, 0x1f]).unwrap_err(),
             Rejection::Malformed { what: InvalidRequestPart::Records }
         );
         assert_eq!(
-            layout(&[0, 0xff, 0xff, 0xff, 0xff, 0xff]).unwrap_err(),
+            parse_layout(&[0, 0xff, 0xff, 0xff, 0xff, 0xff]).unwrap_err(),
             Rejection::Malformed { what: InvalidRequestPart::Records }
         );
     }
 
     #[test]
     fn unknown_flag_is_rejected_and_reported() {
-        assert_eq!(layout(&[8, 0]).unwrap_err(), Rejection::Unsupported { what: ProtocolFeature::Flags(8) });
+        assert_eq!(
+            parse_layout(&[8, 0]).unwrap_err(),
+            Rejection::Unsupported { what: ProtocolFeature::Flags(8) }
+        );
     }
 
     #[test]
     fn the_header_flag_without_headers_is_rejected() {
         assert_eq!(
-            layout(&[HEADERS, 0, 0]).unwrap_err(),
+            parse_layout(&[HEADERS, 0, 0]).unwrap_err(),
             Rejection::Malformed { what: InvalidRequestPart::Headers }
         );
     }
@@ -397,7 +404,7 @@ mod tests {
         bytes.put_u8(KEY);
         put_varint(&mut bytes, KEY_BYTES_MAX + 1);
         assert!(matches!(
-            layout(&bytes).unwrap_err(),
+            parse_layout(&bytes).unwrap_err(),
             Rejection::TooLarge { what: InvalidRequestPart::Key, .. }
         ));
     }
@@ -409,7 +416,7 @@ mod tests {
             put_varint(&mut bytes, value);
             prop_assert_eq!(bytes.len(), varint_len(value));
             let mut cursor = RecordCursor { bytes: &bytes, position: 0 };
-            prop_assert_eq!(cursor.varint(InvalidRequestPart::Records).unwrap(), value);
+            prop_assert_eq!(cursor.read_varint(InvalidRequestPart::Records).unwrap(), value);
         }
     }
 }

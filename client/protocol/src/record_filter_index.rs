@@ -21,7 +21,7 @@ const END_OF_NAME: &[u8] = &[0xff];
 #[derive(Debug)]
 pub struct FilterSet<Id = usize> {
     /// The filters without a topic are under the empty name, which no topic has.
-    topics: BTreeMap<String, FiltersByProducer<Id>>,
+    by_topic: BTreeMap<String, FiltersByProducer<Id>>,
 }
 
 /// The filters with the same topic, indexed by producer pattern.
@@ -79,7 +79,7 @@ fn partition_of(filter: &RecordFilter) -> HashPartition {
 }
 
 /// Removes an item from the value at `key` with `remove`, and then the whole entry if `remove` reports it as empty.
-fn remove_within<K: Borrow<Q> + Ord, Q: Ord + ?Sized, V>(
+fn remove_nested_and_prune<K: Borrow<Q> + Ord, Q: Ord + ?Sized, V>(
     map: &mut BTreeMap<K, V>,
     key: &Q,
     remove: impl FnOnce(&mut V) -> bool,
@@ -97,20 +97,20 @@ pub struct MatchedRecordOffsets {
     pub offsets: Vec<Offset>,
     /// For each consumer group, the offsets of the matching records that were derived from that group's own output. The
     /// group skips them, so that it does not loop.
-    pub skipped: BTreeMap<Vec<u8>, Vec<Offset>>,
+    pub skipped_by_group: BTreeMap<Vec<u8>, Vec<Offset>>,
 }
 
 impl MatchedRecordOffsets {
     /// Returns the offsets of the matching records that the given group must process.
     pub fn offsets_for_group(&self, group_name: &str) -> impl Iterator<Item = Offset> {
-        let skipped = self.skipped.get(group_name.as_bytes()).map_or(&[][..], Vec::as_slice);
+        let skipped = self.skipped_by_group.get(group_name.as_bytes()).map_or(&[][..], Vec::as_slice);
         self.offsets.iter().copied().filter(|offset| skipped.binary_search(offset).is_err())
     }
 }
 
 impl<Id> Default for FilterSet<Id> {
     fn default() -> Self {
-        Self { topics: BTreeMap::new() }
+        Self { by_topic: BTreeMap::new() }
     }
 }
 
@@ -127,12 +127,12 @@ impl<Id: Copy + Ord> FilterSet<Id> {
     /// Returns whether the index has no filter.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.topics.is_empty()
+        self.by_topic.is_empty()
     }
 
     /// Adds a filter.
     pub fn insert(&mut self, id: Id, filter: &RecordFilter) {
-        let by_producer = self.topics.entry(filter.topic.clone().unwrap_or_default()).or_default();
+        let by_producer = self.by_topic.entry(filter.topic.clone().unwrap_or_default()).or_default();
         let by_key = by_producer.entry(producer_prefix(filter)).or_insert_with(|| FiltersByKeyPrefix {
             without_key_prefix: BTreeMap::new(),
             by_key_prefix: BTreeMap::new(),
@@ -149,20 +149,22 @@ impl<Id: Copy + Ord> FilterSet<Id> {
     pub fn remove(&mut self, id: Id, filter: &RecordFilter) {
         let HashPartition { number, of } = partition_of(filter);
         let from_partitions = |by_partition: &mut FiltersByPartition<Id>| {
-            remove_within(by_partition, &of, |by_number| {
-                remove_within(by_number, &number, |ids| ids.remove(&id) && ids.is_empty())
+            remove_nested_and_prune(by_partition, &of, |by_number| {
+                remove_nested_and_prune(by_number, &number, |ids| ids.remove(&id) && ids.is_empty())
             })
         };
         let from_keys = |by_key: &mut FiltersByKeyPrefix<Id>| {
             match &filter.keys {
-                Some(keys) => remove_within(&mut by_key.by_key_prefix, &keys[..], from_partitions),
+                Some(keys) => remove_nested_and_prune(&mut by_key.by_key_prefix, &keys[..], from_partitions),
                 None => from_partitions(&mut by_key.without_key_prefix),
             };
             by_key.by_key_prefix.is_empty() && by_key.without_key_prefix.is_empty()
         };
-        remove_within(&mut self.topics, filter.topic.as_deref().unwrap_or_default(), |by_producer| {
-            remove_within(by_producer, &producer_prefix(filter), from_keys)
-        });
+        remove_nested_and_prune(
+            &mut self.by_topic,
+            filter.topic.as_deref().unwrap_or_default(),
+            |by_producer| remove_nested_and_prune(by_producer, &producer_prefix(filter), from_keys),
+        );
     }
 
     /// Returns the matches of each filter in a batch at this position. The batch must have been validated.
@@ -174,15 +176,15 @@ impl<Id: Copy + Ord> FilterSet<Id> {
         position: &BatchPosition,
     ) -> BTreeMap<Id, MatchedRecordOffsets> {
         let mut all = BTreeMap::<_, MatchedRecordOffsets>::new();
-        let Some((batch, candidates)) = self.candidates(producer, batch, position) else { return all };
-        for (index, record) in (0..).zip(batch.records().borrowed().flatten()) {
+        let Some((batch, candidates)) = self.candidate_filters(producer, batch, position) else { return all };
+        for (index, record) in (0..).zip(batch.records().into_borrowed().flatten()) {
             for (by_key, first) in &candidates {
                 let offset = first.plus(index);
-                for id in by_key.matching(record.key, offset).flatten() {
+                for id in by_key.matching_filters(record.key, offset).flatten() {
                     let matches = all.entry(*id).or_default();
                     matches.offsets.push(offset);
                     for (_, group) in record.headers().filter(|(name, _)| *name == GROUP_HEADER) {
-                        let skipped = matches.skipped.entry(group.to_vec()).or_default();
+                        let skipped = matches.skipped_by_group.entry(group.to_vec()).or_default();
                         if skipped.last() != Some(&offset) {
                             skipped.push(offset);
                         }
@@ -198,10 +200,10 @@ impl<Id: Copy + Ord> FilterSet<Id> {
     #[must_use]
     pub fn matching_filters(&self, producer: &str, batch: &Batch, position: &BatchPosition) -> BTreeSet<Id> {
         let mut all = BTreeSet::new();
-        let Some((batch, candidates)) = self.candidates(producer, batch, position) else { return all };
-        let _validated = batch.has_key(|index, key| {
+        let Some((batch, candidates)) = self.candidate_filters(producer, batch, position) else { return all };
+        let _validated = batch.any_key_matches(|index, key| {
             for (by_key, first) in &candidates {
-                by_key.matching(key, first.plus(index.into())).for_each(|ids| {
+                by_key.matching_filters(key, first.plus(index.into())).for_each(|ids| {
                     if ids.first().is_some_and(|id| !all.contains(id)) {
                         all.extend(ids);
                     }
@@ -213,7 +215,7 @@ impl<Id: Copy + Ord> FilterSet<Id> {
     }
 
     /// Returns the decompressed batch and the filters that match its producer and topic, or `None` if there are none.
-    fn candidates(
+    fn candidate_filters(
         &self,
         producer: &str,
         batch: &Batch,
@@ -225,7 +227,7 @@ impl<Id: Copy + Ord> FilterSet<Id> {
             [("", position.offset)].into_iter().chain(batch.topic().zip(position.topic_offset()))
         {
             let by_keys = self
-                .topics
+                .by_topic
                 .get(topic)
                 .into_iter()
                 .flat_map(|by_producer| entries_at_prefixes(by_producer, &name));
@@ -238,11 +240,12 @@ impl<Id: Copy + Ord> FilterSet<Id> {
 
 impl<Id> FiltersByKeyPrefix<Id> {
     /// Returns the sets of equal filters that match a record with this key and offset.
-    fn matching(&self, key: Option<&[u8]>, offset: Offset) -> impl Iterator<Item = &BTreeSet<Id>> {
+    fn matching_filters(&self, key: Option<&[u8]>, offset: Offset) -> impl Iterator<Item = &BTreeSet<Id>> {
         let with_prefix = key.into_iter().flat_map(|key| entries_at_prefixes(&self.by_key_prefix, key));
         let by_partition = self.without_key_prefix.iter().chain(with_prefix.flat_map(|(_, filters)| filters));
-        by_partition
-            .filter_map(move |(of, by_number)| by_number.get(&HashPartition::number_of(key, offset, *of)))
+        by_partition.filter_map(move |(of, by_number)| {
+            by_number.get(&HashPartition::number_for_record(key, offset, *of))
+        })
     }
 }
 

@@ -124,7 +124,7 @@ impl StoredBatch {
     ///
     /// # Panics
     /// Panics if the batch is 4 GiB or larger.
-    pub fn put(out: &mut BytesMut, position: &BatchPosition, first_unacked: Sequence, batch: &[u8]) {
+    pub fn encode_into(out: &mut BytesMut, position: &BatchPosition, first_unacked: Sequence, batch: &[u8]) {
         let (start, length) = (out.len(), position.prefix_bytes() - ITEM_HEADER_BYTES + batch.len());
         out.put_u32_le(if position.topic.is_some() { TOPIC_KIND } else { KIND }.into());
         out.put_u32_le(u32::try_from(length).expect("a batch is below 4 GiB"));
@@ -147,7 +147,7 @@ impl StoredBatch {
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(TOPIC_PREFIX_BYTES + self.batch.len());
-        Self::put(&mut out, &self.position, self.first_unacked, &self.batch);
+        Self::encode_into(&mut out, &self.position, self.first_unacked, &self.batch);
         out.freeze()
     }
 
@@ -157,7 +157,7 @@ impl StoredBatch {
     /// # Errors
     /// Returns [`Rejection::Malformed`] if the prefix is truncated or has an invalid length, and
     /// [`Rejection::Unsupported`] for an unknown item kind.
-    pub fn take(chunk: &mut Bytes) -> Result<Self, Rejection> {
+    pub fn take_unverified(chunk: &mut Bytes) -> Result<Self, Rejection> {
         let stored = Self::read(chunk);
         if stored.is_err() {
             chunk.clear();
@@ -165,13 +165,13 @@ impl StoredBatch {
         stored
     }
 
-    /// Like [`StoredBatch::take`], but verifies the checksum of the prefix.
+    /// Like [`StoredBatch::take_unverified`], but verifies the checksum of the prefix.
     ///
     /// # Errors
-    /// Fails like [`StoredBatch::take`], and returns [`Rejection::BadChecksum`] if the prefix is corrupt.
+    /// Fails like [`StoredBatch::take_unverified`], and returns [`Rejection::BadChecksum`] if the prefix is corrupt.
     pub fn take_verified(chunk: &mut Bytes) -> Result<Self, Rejection> {
         let whole = chunk.clone();
-        let stored = Self::take(chunk)?;
+        let stored = Self::take_unverified(chunk)?;
         let expected = (&whole[ITEM_HEADER_BYTES..]).get_u32_le();
         let found = crc32fast::hash(&whole[CHECKED_OFFSET..stored.position.prefix_bytes()]);
         if expected != found {
@@ -237,7 +237,7 @@ fn get_location(fields: &mut &[u8]) -> Option<BatchLocation> {
 mod tests {
     use super::*;
 
-    fn stored(offset: u64, bytes: usize) -> StoredBatch {
+    fn sample_stored_batch(offset: u64, bytes: usize) -> StoredBatch {
         let previous = Some(BatchLocation { index: 3, at: 24, bytes: 200 });
         let topic = (offset == 2).then_some(TopicPosition {
             id: TopicId(4),
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn stored_batches_round_trip_through_a_chunk() {
-        let all = [stored(1, 64), stored(2, 100), stored(9, 65)];
+        let all = [sample_stored_batch(1, 64), sample_stored_batch(2, 100), sample_stored_batch(9, 65)];
         let mut chunk: Bytes = all.iter().flat_map(StoredBatch::to_bytes).collect();
         assert_eq!(chunk.len(), 2 * PREFIX_BYTES + TOPIC_PREFIX_BYTES + 64 + 100 + 65);
         for expected in all {
@@ -266,7 +266,7 @@ mod tests {
     #[test]
     fn verification_detects_a_change_to_any_byte_of_the_prefix() {
         for at in 0..TOPIC_PREFIX_BYTES {
-            let mut bytes = stored(2, 64).to_bytes().to_vec();
+            let mut bytes = sample_stored_batch(2, 64).to_bytes().to_vec();
             bytes[at] ^= 1;
             assert!(StoredBatch::take_verified(&mut bytes.into()).is_err(), "byte {at}");
         }
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn invalid_prefix_is_rejected_and_discards_the_rest_of_the_chunk() {
-        let valid = stored(1, 64).to_bytes();
+        let valid = sample_stored_batch(1, 64).to_bytes();
         let changed = |at: usize, to: u8| {
             let mut bytes = valid.to_vec();
             bytes[at] = to;
@@ -287,11 +287,11 @@ mod tests {
             (changed(2, 1), unsupported(ProtocolFeature::LogItemKind(1 << 16 | 17))),
             (changed(4, 101), malformed.clone()),
             (changed(4, 15), malformed.clone()),
-            (stored(1, 63).to_bytes(), malformed.clone()),
+            (sample_stored_batch(1, 63).to_bytes(), malformed.clone()),
             (valid.slice(..23), malformed),
         ];
         for (mut chunk, rejection) in cases {
-            assert_eq!(StoredBatch::take(&mut chunk), Err(rejection));
+            assert_eq!(StoredBatch::take_unverified(&mut chunk), Err(rejection));
             assert!(chunk.is_empty());
         }
     }

@@ -19,7 +19,7 @@ impl TimestampEncoding {
         [Self::Equal, Self::Narrow, Self::Wide].get(usize::from(flags)).copied()
     }
 
-    fn of_delta(delta: i64) -> Self {
+    fn for_delta(delta: i64) -> Self {
         match i32::try_from(delta) {
             Ok(0) => Self::Equal,
             Ok(_) => Self::Narrow,
@@ -43,12 +43,12 @@ impl TimestampEncoding {
 
 /// The timestamps of a batch that is being built.
 ///
-/// Invariant: `all` has one entry per record, except that it is empty while all timestamps equal `base`.
+/// Invariant: `values_ms` has one entry per record, except that it is empty while all timestamps equal `base`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Timestamps {
     count: usize,
-    base: i64,
-    all: Vec<i64>,
+    base_ms: i64,
+    values_ms: Vec<i64>,
     encoding: TimestampEncoding,
 }
 
@@ -58,27 +58,27 @@ impl Timestamps {
     }
 
     /// Returns the encoded size in bytes.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn encoded_bytes(&self) -> usize {
         self.count * self.encoding.bytes_per_record()
     }
 
     /// Returns the encoded size in bytes if this timestamp were added.
-    pub(super) fn bytes_with(&self, timestamp: i64) -> usize {
-        (self.count + 1) * self.encoding_with(timestamp).bytes_per_record()
+    pub(super) fn encoded_bytes_after_push(&self, timestamp: i64) -> usize {
+        (self.count + 1) * self.encoding_after_push(timestamp).bytes_per_record()
     }
 
-    fn encoding_with(&self, timestamp: i64) -> TimestampEncoding {
-        let delta = if self.count == 0 { 0 } else { timestamp.wrapping_sub(self.base) };
-        self.encoding.max(TimestampEncoding::of_delta(delta))
+    fn encoding_after_push(&self, timestamp: i64) -> TimestampEncoding {
+        let delta = if self.count == 0 { 0 } else { timestamp.wrapping_sub(self.base_ms) };
+        self.encoding.max(TimestampEncoding::for_delta(delta))
     }
 
     pub(super) fn push(&mut self, timestamp: i64) {
-        self.encoding = self.encoding_with(timestamp);
+        self.encoding = self.encoding_after_push(timestamp);
         if self.encoding == TimestampEncoding::Equal {
-            self.base = timestamp;
+            self.base_ms = timestamp;
         } else {
-            self.all.resize(self.count, self.base);
-            self.all.push(timestamp);
+            self.values_ms.resize(self.count, self.base_ms);
+            self.values_ms.push(timestamp);
         }
         self.count += 1;
     }
@@ -86,12 +86,12 @@ impl Timestamps {
     /// Replaces each timestamp of 0, unless the encoding would then exceed `bytes_max`. That needs a full batch whose
     /// other timestamps are all in January 1970.
     pub(super) fn replace_unset(&mut self, timestamp: i64, bytes_max: usize) {
-        if self.all.is_empty() && self.base == 0 {
-            self.base = timestamp;
-        } else if self.all.contains(&0) {
+        if self.values_ms.is_empty() && self.base_ms == 0 {
+            self.base_ms = timestamp;
+        } else if self.values_ms.contains(&0) {
             let mut replaced = Self::default();
-            self.all.iter().for_each(|&old| replaced.push(if old == 0 { timestamp } else { old }));
-            if replaced.bytes() <= bytes_max {
+            self.values_ms.iter().for_each(|&old| replaced.push(if old == 0 { timestamp } else { old }));
+            if replaced.encoded_bytes() <= bytes_max {
                 *self = replaced;
             }
         }
@@ -99,9 +99,9 @@ impl Timestamps {
 
     /// Appends the deltas to `out`. Returns the flags and the base timestamp for the batch header.
     pub(super) fn encode(&self, out: &mut BytesMut) -> (u8, i64) {
-        for timestamp in &self.all {
-            out.put_int_le(timestamp.wrapping_sub(self.base), self.encoding.bytes_per_record());
+        for timestamp in &self.values_ms {
+            out.put_int_le(timestamp.wrapping_sub(self.base_ms), self.encoding.bytes_per_record());
         }
-        (self.encoding as u8, self.base)
+        (self.encoding as u8, self.base_ms)
     }
 }

@@ -35,13 +35,13 @@ impl TopicRetention {
 
     /// Returns the age limit in milliseconds, if the topic has one.
     #[must_use]
-    pub fn age_ms(self) -> Option<u64> {
+    pub fn age_limit_ms(self) -> Option<u64> {
         if let Self::Own { age_ms, .. } = self { age_ms } else { None }
     }
 
     /// Returns the size limit in bytes, if the topic has one.
     #[must_use]
-    pub fn bytes(self) -> Option<u64> {
+    pub fn size_limit_bytes(self) -> Option<u64> {
         if let Self::Own { bytes, .. } = self { bytes } else { None }
     }
 }
@@ -68,7 +68,7 @@ pub struct TopicInfo {
 impl TopicInfo {
     /// Returns the number of readable records.
     #[must_use]
-    pub fn records(&self) -> u64 {
+    pub fn record_count(&self) -> u64 {
         self.end.0 - self.first.0
     }
 }
@@ -123,7 +123,7 @@ impl fmt::Display for TopicError {
 impl TopicError {
     /// Returns the rejection for the topic with this name.
     #[must_use]
-    pub fn for_topic(self, name: &str) -> Rejection {
+    pub fn into_rejection(self, name: &str) -> Rejection {
         let topic = name[..name.floor_char_boundary(TOPIC_NAME_BYTES_MAX)].to_owned();
         Rejection::Topic { topic, reason: self }
     }
@@ -137,7 +137,7 @@ impl TopicError {
 pub fn check_topic_name(name: &str) -> Result<(), Rejection> {
     let is_forbidden = |c: char| c == '*' || c.is_control() || c.is_whitespace();
     if name.is_empty() || name.len() > TOPIC_NAME_BYTES_MAX || name.contains(is_forbidden) {
-        return Err(TopicError::InvalidName.for_topic(name));
+        return Err(TopicError::InvalidName.into_rejection(name));
     }
     Ok(())
 }

@@ -225,7 +225,8 @@ impl Connection {
 
     fn create_topic(&self, name: String, retention: RetentionTuple) -> PyResult<Call> {
         self.0.spawn_write(|_, runtime| async move {
-            let created = runtime.client.client().await?.create_topic(&name, to_retention(retention)).await;
+            let created =
+                runtime.client.client().await?.topics().create(&name, to_retention(retention)).await;
             created.map(to_topic_tuple).map_err(topic::from_change)
         })
     }
@@ -233,22 +234,29 @@ impl Connection {
     fn alter_topic(&self, name: String, retention: RetentionTuple) -> PyResult<Call> {
         self.0.spawn_write(|_, runtime| async move {
             let client = runtime.client.client().await?;
-            let altered = client.set_topic_retention(&name, to_retention(retention)).await;
+            let altered = client.topics().set_retention(&name, to_retention(retention)).await;
             altered.map(to_topic_tuple).map_err(topic::from_change)
         })
     }
 
     fn topic(&self, name: String) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
-            let found = runtime.client.client().await?.topic(&name).await.map_err(topic::from_describe)?;
+            let found =
+                runtime.client.client().await?.topics().get(&name).await.map_err(topic::from_describe)?;
             Ok(found.map(to_topic_tuple))
         })
     }
 
     fn topics(&self, prefix: String) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
-            let all =
-                runtime.client.client().await?.topics(&prefix).await.map_err(BindingError::from_read)?;
+            let all = runtime
+                .client
+                .client()
+                .await?
+                .topics()
+                .list(&prefix)
+                .await
+                .map_err(BindingError::from_read)?;
             Ok(all.into_iter().map(to_topic_tuple).collect::<Vec<_>>())
         })
     }
@@ -261,14 +269,14 @@ impl Connection {
             _ => return Err(PyValueError::new_err("`unprocessed` must be 'reject', 'keep' or 'delete'")),
         };
         self.0.spawn_write(|_, runtime| async move {
-            let trimmed = runtime.client.client().await?.trim_topic(&name, Offset(before), policy).await;
+            let trimmed = runtime.client.client().await?.topics().trim(&name, Offset(before), policy).await;
             Ok(trimmed.map_err(topic::from_trim)?.first.0)
         })
     }
 
     fn delete_topic(&self, name: String) -> PyResult<Call> {
         self.0.spawn_write(|_, runtime| async move {
-            runtime.client.client().await?.delete_topic(&name).await.map_err(topic::from_change)
+            runtime.client.client().await?.topics().delete(&name).await.map_err(topic::from_change)
         })
     }
 
@@ -319,11 +327,14 @@ impl Connection {
     fn dead_letters(&self, group: String) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
             let (client, mut all) = (runtime.client.client().await?, Vec::new());
-            for partition in client.partitions(&group).await.map_err(BindingError::from_read)? {
+            for partition in client.groups().partitions(&group).await.map_err(BindingError::from_read)? {
                 let mut from = Offset(0);
                 loop {
-                    let page =
-                        client.dead_letters(&partition.name, from).await.map_err(BindingError::from_read)?;
+                    let page = client
+                        .dead_letters()
+                        .list(&partition.name, from)
+                        .await
+                        .map_err(BindingError::from_read)?;
                     let Some(last) = page.last() else { break };
                     from = last.record.offset.plus(1);
                     all.extend(page.into_iter().map(|it| {
@@ -343,13 +354,13 @@ impl Connection {
 
     fn retry_dead_letter(&self, partition: String, offset: u64) -> PyResult<Call> {
         self.0.spawn_write(|_, runtime| async move {
-            Ok(runtime.client.client().await?.retry_dead_letter(&partition, Offset(offset)).await?)
+            Ok(runtime.client.client().await?.dead_letters().retry(&partition, Offset(offset)).await?)
         })
     }
 
     fn delete_dead_letter(&self, partition: String, offset: u64) -> PyResult<Call> {
         self.0.spawn_write(|_, runtime| async move {
-            Ok(runtime.client.client().await?.delete_dead_letter(&partition, Offset(offset)).await?)
+            Ok(runtime.client.client().await?.dead_letters().delete(&partition, Offset(offset)).await?)
         })
     }
 
@@ -380,8 +391,14 @@ impl Connection {
 
     fn holders(&self, name: String) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
-            let holders =
-                runtime.client.client().await?.holders(&name).await.map_err(BindingError::from_read)?;
+            let holders = runtime
+                .client
+                .client()
+                .await?
+                .locks()
+                .holders(&name)
+                .await
+                .map_err(BindingError::from_read)?;
             Ok(holders.iter().map(|it| String::from_utf8_lossy(&it.value).into_owned()).collect::<Vec<_>>())
         })
     }

@@ -88,7 +88,7 @@ impl Processor {
             // Joining a group that was deleted would create it, and process every record again.
             loop {
                 sleep(REJOIN_DELAY).await;
-                match client.partitions(&name).await {
+                match client.groups().partitions(&name).await {
                     Ok(partitions) if partitions.is_empty() => return Err(ConsumerError::Superseded),
                     Ok(_) => break,
                     Err(error) if error.is_outage() => {}

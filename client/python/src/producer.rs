@@ -156,7 +156,7 @@ impl Producer {
     }
 
     fn queue_batches(&self, batches: Vec<BatchBuilder>) -> PyResult<Call> {
-        let bytes = batches.iter().map(BatchBuilder::bytes).sum();
+        let bytes = batches.iter().map(BatchBuilder::uncompressed_bytes).sum();
         self.queue(WriteCommand::Many(batches), bytes)
     }
 
@@ -207,7 +207,7 @@ impl Producer {
             let text = format!(
                 "nothing was sent: only the first {} of {count} records fit in one batch, which holds at most 65,536 \
                  records and 1,088 KiB. Split the batch, or use `extend`, which is not atomic",
-                first.count()
+                first.record_count()
             );
             return Err(BindingError::new(ExceptionKind::NotWritten, text).into());
         }
@@ -282,7 +282,7 @@ impl ProducerTask {
         match &mut self.producer {
             Some(open) => Ok(open),
             none => {
-                let opened = self.cluster.client().await?.session(SESSION_TTL).open().await;
+                let opened = self.cluster.client().await?.anonymous_producer(SESSION_TTL).open().await;
                 self.shared.session_has_failed.store(false, Ordering::Relaxed);
                 let opened = opened.map_err(|error| BindingError::from_write(error.outcome(), &error))?;
                 Ok(none.insert(Arc::new(opened)))
@@ -302,7 +302,10 @@ async fn send(
         WriteCommand::Many(batches) => {
             let mut all = Vec::new();
             for batch in batches {
-                all.push((batch.count(), async { Ok(producer.clone()?.send_batch(batch).await?) }.await));
+                all.push((
+                    batch.record_count(),
+                    async { Ok(producer.clone()?.send_batch(batch).await?) }.await,
+                ));
             }
             SubmittedWrite::Many(all)
         }

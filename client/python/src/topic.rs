@@ -21,7 +21,8 @@ type TopicTuple = (String, u64, u64, RetentionTuple, u64, Option<u64>);
 
 pub(crate) fn to_topic_tuple(topic: TopicInfo) -> TopicTuple {
     let retention = topic.retention;
-    let limits = (retention != TopicRetention::Log).then(|| (retention.age_ms(), retention.bytes()));
+    let limits =
+        (retention != TopicRetention::Log).then(|| (retention.age_limit_ms(), retention.size_limit_bytes()));
     (topic.name, topic.first.0, topic.end.0, limits, topic.bytes, topic.last_write_ms)
 }
 

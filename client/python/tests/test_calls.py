@@ -38,7 +38,7 @@ def test_invalid_input_is_rejected_and_nothing_is_written(client, name):
     with pytest.raises(ValueError, match="between 500"):
         client.lock(name, ttl=0.1)
     with pytest.raises(ValueError, match="reserved"):
-        client.lock("cron")
+        client.lock("@cron/")
     with pytest.raises(ValueError, match="number of slots"):
         client.lock(name, slots=0)
     with pytest.raises(ValueError, match="fence every key"):

@@ -26,26 +26,27 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct LogHold {
     client: Client,
     /// The index of the first entry that the backup still needs.
-    first_index: watch::Sender<u64>,
+    first_needed_index: watch::Sender<u64>,
 }
 
 impl LogHold {
     /// Holds the whole log of each broker. Also returns the first index of each broker that responded in time. The
     /// others get the hold with a renewal.
     pub(super) async fn acquire(client: &Client, brokers: &[BrokerId]) -> (Self, BTreeMap<BrokerId, u64>) {
-        let backup = client.config().seed();
-        let (first_index, receiver) = watch::channel(0);
-        let hold = Self { client: client.clone(), first_index };
+        let backup = client.config().random_seed();
+        let (first_needed_index, receiver) = watch::channel(0);
+        let hold = Self { client: client.clone(), first_needed_index };
         client.spawn(|client| renew_until_dropped(client, brokers.to_vec(), backup, receiver));
         let request = BackupChunkRequest::Hold { backup, from: 0 };
-        let responses =
-            brokers.iter().map(|&broker| async move { Some((broker, send(client, broker, request).await?)) });
+        let responses = brokers
+            .iter()
+            .map(|&broker| async move { Some((broker, send_hold_request(client, broker, request).await?)) });
         (hold, join_all(responses).await.into_iter().flatten().collect())
     }
 
     /// Lets the brokers delete the entries before `first_index`, from the next renewal on.
     pub(super) fn advance(&self, first_index: u64) {
-        self.first_index.send_replace(first_index);
+        self.first_needed_index.send_replace(first_index);
     }
 }
 
@@ -61,13 +62,19 @@ async fn renew_until_dropped(
     backup: u64,
     first_index: watch::Receiver<u64>,
 ) {
-    join_all(brokers.iter().map(|broker| maintain(&client, *broker, backup, first_index.clone()))).await;
+    join_all(brokers.iter().map(|broker| renew_on_broker(&client, *broker, backup, first_index.clone())))
+        .await;
     client.track_pending_revoke(true);
 }
 
 /// Renews the hold on one broker until the sender of `first_index` is dropped, and then releases it. The requests are
 /// sequential, so that no renewal is retried after the release.
-async fn maintain(client: &Client, broker: BrokerId, backup: u64, mut first_index: watch::Receiver<u64>) {
+async fn renew_on_broker(
+    client: &Client,
+    broker: BrokerId,
+    backup: u64,
+    mut first_index: watch::Receiver<u64>,
+) {
     loop {
         tokio::select! {
             biased;
@@ -75,14 +82,14 @@ async fn maintain(client: &Client, broker: BrokerId, backup: u64, mut first_inde
             () = sleep(RENEWAL_INTERVAL) => {}
         }
         let from = *first_index.borrow();
-        send(client, broker, BackupChunkRequest::Hold { backup, from }).await;
+        send_hold_request(client, broker, BackupChunkRequest::Hold { backup, from }).await;
     }
-    send(client, broker, BackupChunkRequest::Release { backup }).await;
+    send_hold_request(client, broker, BackupChunkRequest::Release { backup }).await;
 }
 
 /// Sends a request about the hold, and returns the first index of a held log. Ignores a failure: the next renewal,
 /// or the end of the lease, makes up for it.
-async fn send(client: &Client, broker: BrokerId, request: BackupChunkRequest) -> Option<u64> {
+async fn send_hold_request(client: &Client, broker: BrokerId, request: BackupChunkRequest) -> Option<u64> {
     match client.call_with_timeout(request, TargetBroker::Broker(broker), liveness_timeout(client)).await {
         Ok(BackupChunkResponse::Held { first }) => Some(first),
         _ => None,

@@ -21,7 +21,7 @@ use thiserror::Error;
 
 use self::{log_hold::LogHold, source_brokers::SourceBrokers};
 use crate::{
-    client::Client,
+    ClusterAdmin,
     error::CallError,
     protocol::{BackupChunkRequest, BackupChunkResponse, BrokerId, ListMembersRequest, ReadConsistency},
 };
@@ -63,7 +63,7 @@ pub enum BackupError {
 ///
 /// # async fn example(client: &sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let mut file = std::fs::File::create_new("monday.backup")?;
-/// let mut backup = client.backup().await?;
+/// let mut backup = client.cluster().backup().await?;
 /// while let Some(bytes) = backup.next().await? {
 ///     file.write_all(&bytes)?;
 /// }
@@ -80,12 +80,12 @@ pub struct BackupStream {
     metadata: BackupMetadata,
     writer: BackupFileWriter,
     /// Encoded parts that have not been returned yet.
-    ready: VecDeque<Bytes>,
+    encoded_parts: VecDeque<Bytes>,
     /// The index of the next log entry to copy.
     next_index: u64,
 }
 
-impl Client {
+impl ClusterAdmin<'_> {
     /// Starts a backup of the whole cluster. It includes every write that was acknowledged before this call. The call
     /// loads a broker's checkpoint into memory.
     ///
@@ -93,25 +93,25 @@ impl Client {
     ///
     /// Fails like [`BackupStream::next`]. It also returns [`BackupError::Call`] if the cluster has no leader for the
     /// request timeout, and [`BackupError::SourceUnavailable`] if no broker has a usable checkpoint.
-    pub async fn backup(&self) -> Result<BackupStream, BackupError> {
-        let started_ms = self.wall_clock_ms().unsigned_abs();
-        let cluster = self.read(ListMembersRequest, ReadConsistency::Any).await?;
+    pub async fn backup(self) -> Result<BackupStream, BackupError> {
+        let started_ms = self.client.wall_clock_ms().unsigned_abs();
+        let cluster = self.client.read(ListMembersRequest, ReadConsistency::Any).await?;
         let brokers: Vec<BrokerId> = cluster.members.iter().map(|member| member.id).collect();
         if brokers.is_empty() {
             return Err(BackupError::SourceUnavailable);
         }
-        let (hold, first_indexes) = LogHold::acquire(self, &brokers).await;
-        let mut sources = SourceBrokers::new(self, brokers, cluster.leader, &first_indexes);
+        let (hold, first_indexes) = LogHold::acquire(self.client, &brokers).await;
+        let mut sources = SourceBrokers::new(self.client, brokers, cluster.leader, &first_indexes);
         let checkpoint = sources.fetch_checkpoint().await?;
         let no_entries = BackupChunkRequest::Log { from: 0, until: 0 };
-        let BackupChunkResponse::Log(end) = self.read(no_entries, ReadConsistency::Any).await? else {
+        let BackupChunkResponse::Log(end) = self.client.read(no_entries, ReadConsistency::Any).await? else {
             return Err(BackupError::SourceUnavailable);
         };
         sources.prefer_follower();
         let log = sources.fetch_log(checkpoint.first_needed_index, end.last).await?;
         hold.advance(log.next);
         let metadata = BackupMetadata {
-            cluster: self.config().cluster,
+            cluster: self.client.config().cluster,
             started_ms,
             extent: end.log_end,
             state_index: checkpoint.index,
@@ -120,12 +120,14 @@ impl Client {
             last_index: end.last,
         };
         let (mut writer, header) = BackupFileWriter::start(&metadata);
-        let mut ready = VecDeque::from([header]);
-        ready.extend(checkpoint.chunks.into_iter().map(|chunk| writer.add(&BackupFilePart::State(chunk))));
+        let mut encoded_parts = VecDeque::from([header]);
+        encoded_parts.extend(
+            checkpoint.chunks.into_iter().map(|chunk| writer.encode_part(&BackupFilePart::State(chunk))),
+        );
         if !log.entries.is_empty() {
-            ready.push_back(writer.add(&BackupFilePart::Log(log.entries)));
+            encoded_parts.push_back(writer.encode_part(&BackupFilePart::Log(log.entries)));
         }
-        Ok(BackupStream { sources, hold: Some(hold), metadata, writer, ready, next_index: log.next })
+        Ok(BackupStream { sources, hold: Some(hold), metadata, writer, encoded_parts, next_index: log.next })
     }
 }
 
@@ -159,17 +161,17 @@ impl BackupStream {
     ///
     /// After an error, another call tries again at the same position.
     pub async fn next(&mut self) -> Result<Option<Bytes>, BackupError> {
-        if let Some(bytes) = self.ready.pop_front() {
+        if let Some(bytes) = self.encoded_parts.pop_front() {
             return Ok(Some(bytes));
         }
         let Some(hold) = &self.hold else { return Ok(None) };
         if self.next_index > self.metadata.last_index {
             self.hold = None;
-            return Ok(Some(self.writer.end()));
+            return Ok(Some(self.writer.encode_end_part()));
         }
         let chunk = self.sources.fetch_log(self.next_index, self.metadata.last_index).await?;
         self.next_index = chunk.next;
         hold.advance(chunk.next);
-        Ok(Some(self.writer.add(&BackupFilePart::Log(chunk.entries))))
+        Ok(Some(self.writer.encode_part(&BackupFilePart::Log(chunk.entries))))
     }
 }

@@ -30,9 +30,9 @@ pub(super) struct ReadAhead {
     client: Client,
     broker: BrokerId,
     /// The last index and the task of each requested range, by its first index. The ranges do not overlap.
-    ranges: BTreeMap<u64, (u64, ChunkTask)>,
+    requested_ranges: BTreeMap<u64, (u64, ChunkTask)>,
     /// Number of ranges to request ahead. It grows by one with each chunk that arrives quickly.
-    depth: usize,
+    ranges_ahead: usize,
     /// Decaying sums over the recent chunks.
     recent_entries: u64,
     recent_bytes: u64,
@@ -43,8 +43,8 @@ impl ReadAhead {
         Self {
             client: client.clone(),
             broker,
-            ranges: BTreeMap::new(),
-            depth: 0,
+            requested_ranges: BTreeMap::new(),
+            ranges_ahead: 0,
             recent_entries: 0,
             recent_bytes: 0,
         }
@@ -56,22 +56,25 @@ impl ReadAhead {
             (self.recent_entries * RANGE_BYTES).checked_div(self.recent_bytes).unwrap_or(u64::MAX);
         let range_end = |first: u64| until.min(first.saturating_add(range_entries.saturating_sub(1)));
         let (mut last, task) =
-            self.ranges.remove(&from).unwrap_or_else(|| self.request(from, range_end(from)));
-        for _ in 0..self.depth {
-            if last >= until || self.ranges.len() + 1 >= CHUNKS_MAX {
+            self.requested_ranges.remove(&from).unwrap_or_else(|| self.request_range(from, range_end(from)));
+        for _ in 0..self.ranges_ahead {
+            if last >= until || self.requested_ranges.len() + 1 >= CHUNKS_MAX {
                 break;
             }
             let first = last + 1;
-            let range = self.ranges.remove(&first).unwrap_or_else(|| self.request(first, range_end(first)));
+            let range = self
+                .requested_ranges
+                .remove(&first)
+                .unwrap_or_else(|| self.request_range(first, range_end(first)));
             last = range.0;
-            self.ranges.insert(first, range);
+            self.requested_ranges.insert(first, range);
         }
         task.await.unwrap_or(Err(CallError::Closed))
     }
 
     /// Requests the entries `from..=until`, or those before the next requested range.
-    fn request(&self, from: u64, until: u64) -> (u64, ChunkTask) {
-        let until = self.ranges.range(from..).next().map_or(until, |(next, _)| until.min(next - 1));
+    fn request_range(&self, from: u64, until: u64) -> (u64, ChunkTask) {
+        let until = self.requested_ranges.range(from..).next().map_or(until, |(next, _)| until.min(next - 1));
         let target = TargetBroker::Broker(self.broker);
         let task = self.client.spawn(|client| async move {
             let timeout = client.config().request_timeout;
@@ -81,7 +84,7 @@ impl ReadAhead {
     }
 
     /// Adapts the read-ahead to a chunk that starts at index `from`, and for which the caller has `waited`.
-    pub(super) fn record(&mut self, from: u64, chunk: &LogChunk, waited: Duration) {
+    pub(super) fn adapt_to_chunk(&mut self, from: u64, chunk: &LogChunk, waited: Duration) {
         let bytes = chunk.entries.len() as u64;
         self.recent_entries += chunk.next.saturating_sub(from).min(bytes);
         self.recent_bytes += bytes;
@@ -89,6 +92,6 @@ impl ReadAhead {
             self.recent_entries /= 2;
             self.recent_bytes /= 2;
         }
-        self.depth = if waited < SLOW_CHUNK { (self.depth + 1).min(CHUNKS_MAX / 2) } else { 0 };
+        self.ranges_ahead = if waited < SLOW_CHUNK { (self.ranges_ahead + 1).min(CHUNKS_MAX / 2) } else { 0 };
     }
 }

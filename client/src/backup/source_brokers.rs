@@ -107,7 +107,7 @@ impl SourceBrokers {
             let request = BackupChunkRequest::Checkpoint { index, at };
             let timeout = self.client.config().request_timeout;
             let response = self.client.call_with_timeout(request, TargetBroker::Broker(broker), timeout);
-            match while_alive(&self.client, broker, self.probe_timeout, response).await {
+            match await_while_broker_alive(&self.client, broker, self.probe_timeout, response).await {
                 Ok(BackupChunkResponse::Checkpoint(chunk)) if !chunk.bytes.is_empty() => {
                     let mut checkpoint = partial.filter(|_| at > 0).unwrap_or(FetchedCheckpoint {
                         broker,
@@ -143,19 +143,20 @@ impl SourceBrokers {
             let broker = self.current();
             let started = Instant::now();
             let response = self.read_ahead.fetch(from, until);
-            let failure = match while_alive(&self.client, broker, self.probe_timeout, response).await {
-                Ok(BackupChunkResponse::Log(chunk)) if chunk.first > from => {
-                    BackupError::LogTrimmed { index: from }
-                }
-                Ok(BackupChunkResponse::Log(chunk)) if chunk.next > from.min(until) => {
-                    self.record_progress();
-                    self.read_ahead.record(from, &chunk, started.elapsed());
-                    return Ok(chunk);
-                }
-                // The broker lags behind.
-                Ok(_) => BackupError::SourceUnavailable,
-                Err(error) => error.into(),
-            };
+            let failure =
+                match await_while_broker_alive(&self.client, broker, self.probe_timeout, response).await {
+                    Ok(BackupChunkResponse::Log(chunk)) if chunk.first > from => {
+                        BackupError::LogTrimmed { index: from }
+                    }
+                    Ok(BackupChunkResponse::Log(chunk)) if chunk.next > from.min(until) => {
+                        self.record_progress();
+                        self.read_ahead.adapt_to_chunk(from, &chunk, started.elapsed());
+                        return Ok(chunk);
+                    }
+                    // The broker lags behind.
+                    Ok(_) => BackupError::SourceUnavailable,
+                    Err(error) => error.into(),
+                };
             self.fail_over(failure).await?;
         }
     }
@@ -200,7 +201,7 @@ impl SourceBrokers {
 
 /// Waits for a response for as long as its broker is up. A chunk may take long on a slow link or disk, so probes, which
 /// overtake the chunk, detect a broker that is down.
-async fn while_alive(
+async fn await_while_broker_alive(
     client: &Client,
     broker: BrokerId,
     probe_timeout: Duration,
@@ -209,7 +210,7 @@ async fn while_alive(
     let failed_probe = async {
         loop {
             sleep(PROBE_INTERVAL).await;
-            if let Err(error) = client.status(broker, probe_timeout).await {
+            if let Err(error) = client.cluster().status(broker, probe_timeout).await {
                 return error;
             }
         }

@@ -32,7 +32,7 @@ use crate::protocol::{
 
 impl Producer {
     /// Stops retrying a batch. Its sequence numbers are aborted, if that is allowed, before the failure is reported.
-    pub(super) fn mark_failing(&mut self, at: usize, reason: NotAppliedError) {
+    pub(super) fn set_pending_failure(&mut self, at: usize, reason: NotAppliedError) {
         self.window[at].pending_failure = Some(reason);
         self.has_pending_failures = true;
         if self.window[at].abort_at == MonotonicInstant::NEVER {
@@ -42,21 +42,24 @@ impl Producer {
 
     /// Remembers the sequence numbers of a batch that has reached its deadline, so that they are aborted later.
     pub(super) fn abort_later(&mut self, at: usize) {
-        let expired = self.expired.get_or_insert(self.window[0].first..self.window[at].end());
-        expired.end = expired.end.max(self.window[at].end());
+        let expired = self
+            .expired_sequences
+            .get_or_insert(self.window[0].first_sequence..self.window[at].end_sequence());
+        expired.end = expired.end.max(self.window[at].end_sequence());
     }
 
     /// Returns whether the producer can abort sequence numbers: it is neither fenced nor broken.
     pub(super) fn can_abort(&self) -> bool {
-        self.fenced.is_none() && self.broken_at.is_none()
+        self.fencing_rejection.is_none() && self.broken_at.is_none()
     }
 
     /// Returns the next abort request to send, if any, and its deadline.
-    pub(super) fn next_abort(&mut self) -> Option<(Request, MonotonicInstant)> {
+    pub(super) fn next_abort_request(&mut self) -> Option<(Request, MonotonicInstant)> {
         if self.aborting_through.is_some() || !self.can_abort() {
             return None;
         }
-        let (through, deadline) = self.expired_to_abort().or_else(|| self.next_batch_to_abort())?;
+        let (through, deadline) =
+            self.next_expired_sequence_to_abort().or_else(|| self.next_batch_to_abort())?;
         self.aborting_through = Some(through);
         let abort = ResolveRequest { producer: self.id, epoch: self.epoch, sequence: through, abort: true };
         Some((abort.into(), deadline))
@@ -64,9 +67,9 @@ impl Producer {
 
     /// Returns the last expired sequence number that one request can abort, and the deadline of the batch that waits
     /// for it.
-    fn expired_to_abort(&self) -> Option<(Sequence, MonotonicInstant)> {
-        let expired = self.expired.as_ref()?;
-        let waiting = self.window.iter().find(|batch| !batch.done)?;
+    fn next_expired_sequence_to_abort(&self) -> Option<(Sequence, MonotonicInstant)> {
+        let expired = self.expired_sequences.as_ref()?;
+        let waiting = self.window.iter().find(|batch| !batch.has_outcome)?;
         let end = expired.end.min(expired.start.plus(ABORT_SEQUENCES_MAX));
         Some((Sequence(end.0 - 1), waiting.attempts.deadline()))
     }
@@ -77,16 +80,17 @@ impl Producer {
         if !self.has_pending_failures {
             return None;
         }
-        let mut waiting = self.window.iter().filter(|batch| !batch.done);
+        let mut waiting = self.window.iter().filter(|batch| !batch.has_outcome);
         let is_first = |batch: &InFlightWrite| {
-            self.window.iter().find(|b| !b.done).map(|b| b.first) == Some(batch.first)
+            self.window.iter().find(|b| !b.has_outcome).map(|b| b.first_sequence)
+                == Some(batch.first_sequence)
         };
         let failing = waiting.find(|batch| match &batch.pending_failure {
             Some(NotAppliedError::TimedOut { .. }) => true,
             Some(_) => is_first(batch),
             None => false,
         })?;
-        Some((Sequence(failing.end().0 - 1), failing.attempts.deadline()))
+        Some((Sequence(failing.end_sequence().0 - 1), failing.attempts.deadline()))
     }
 
     /// Handles the outcome of an abort request.
@@ -94,11 +98,13 @@ impl Producer {
         // `aborting_through` is `None` if the producer was fenced or broken in the meantime.
         let Some(through) = self.aborting_through.take() else { return };
         match outcome {
-            CallOutcome::Success(Response::Resolve(resolved)) => self.on_resolved(through, resolved, output),
+            CallOutcome::Success(Response::Resolve(resolved)) => {
+                self.on_abort_response(through, resolved, output);
+            }
             CallOutcome::Rejected(rejection @ Rejection::Fenced { .. }) => {
                 // Resend the failing batches to learn their outcomes. No attempt of them can be written from now on.
                 self.window.iter_mut().for_each(|batch| batch.pending_failure = None);
-                self.fence(rejection);
+                self.mark_fenced(rejection);
             }
             // The abort had the deadline of a batch, which ends now too. The next batch repeats the abort.
             CallOutcome::TimedOut => {}
@@ -113,12 +119,21 @@ impl Producer {
 
     /// Handles the response to an abort. It reports the outcome of `through`, the last sequence number of the batch,
     /// which is also the outcome of the whole batch.
-    fn on_resolved(&mut self, through: Sequence, resolved: SequenceOutcome, output: &mut ProducerOutput) {
-        self.unsent = 0;
+    fn on_abort_response(
+        &mut self,
+        through: Sequence,
+        resolved: SequenceOutcome,
+        output: &mut ProducerOutput,
+    ) {
+        self.first_unsent_index = 0;
         self.resume_after_gap(0);
-        let left = self.expired.take().map(|expired| expired.start.max(through.plus(1))..expired.end);
-        self.expired = left.filter(|left| !left.is_empty());
-        let Some(at) = self.window.iter().position(|batch| !batch.done && batch.end().0 == through.0 + 1)
+        let left =
+            self.expired_sequences.take().map(|expired| expired.start.max(through.plus(1))..expired.end);
+        self.expired_sequences = left.filter(|left| !left.is_empty());
+        let Some(at) = self
+            .window
+            .iter()
+            .position(|batch| !batch.has_outcome && batch.end_sequence().0 == through.0 + 1)
         else {
             return;
         };

@@ -23,7 +23,7 @@ pub enum SequenceMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProducerOptions {
     /// The first sequence number to write, or `None` for the producer's next one.
-    pub from: Option<Sequence>,
+    pub first_sequence: Option<Sequence>,
     /// Whether the sequence numbers have a meaning outside the log.
     pub sequence_mode: SequenceMode,
     /// With [`Acks::Leader`], the core also emits [`ClientCoreEvent::Accepted`].
@@ -35,7 +35,12 @@ pub struct ProducerOptions {
 
 impl Default for ProducerOptions {
     fn default() -> Self {
-        Self { from: None, sequence_mode: SequenceMode::Internal, acks: Acks::Quorum, in_flight_batches: 16 }
+        Self {
+            first_sequence: None,
+            sequence_mode: SequenceMode::Internal,
+            acks: Acks::Quorum,
+            in_flight_batches: 16,
+        }
     }
 }
 
@@ -222,11 +227,11 @@ pub enum ClientCoreEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeliveredBatch {
     /// Offset of the batch's first record: its topic offset if the subscription reads a topic.
-    pub offset: Offset,
+    pub first_offset: Offset,
     /// The position of the batch in the log and in its topic.
     pub position: crate::protocol::BatchPosition,
     /// Number of records at the start of the batch that precede the requested offset.
-    pub skip: u32,
+    pub records_to_skip: u32,
     /// The validated, uncompressed batch.
     pub batch: Batch,
 }
@@ -269,7 +274,7 @@ pub enum SubscriptionFailure {
     /// delivered.
     #[error(
         "the batch at offset {offset} cannot be decoded, even after a retry over another connection to broker \
-         {broker}. All earlier records were delivered. {}", advice(.found)
+         {broker}. All earlier records were delivered. {}", undecodable_batch_advice(.found)
     )]
     Unreadable {
         /// The offset of the batch's first record, or the expected offset if that cannot be decoded either.
@@ -296,7 +301,7 @@ pub enum SubscriptionFailure {
 }
 
 /// Returns advice for a batch that cannot be decoded.
-fn advice(found: &Rejection) -> &'static str {
+fn undecodable_batch_advice(found: &Rejection) -> &'static str {
     match found {
         Rejection::Unsupported { .. } => {
             "It was written by a newer version of sequor: read it with that version"

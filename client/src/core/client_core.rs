@@ -112,13 +112,13 @@ pub struct ClientCore {
     /// The routing generation at the last flush, and whether its target was confirmed as the leader.
     pub(super) last_flush_route: (u64, bool),
     /// The handle of the producer at which the round-robin resumes when there is capacity again.
-    pub(super) next_producer: u64,
+    pub(super) next_producer_to_flush: u64,
     pub(super) last_request_id: u64,
     pub(super) last_handle: u64,
     pub(super) wake_at: MonotonicInstant,
     /// The time of the last input that has not been flushed yet.
-    dirty_at: Option<MonotonicInstant>,
-    pub(super) transmits: VecDeque<IoAction>,
+    unflushed_input_at: Option<MonotonicInstant>,
+    pub(super) pending_io_actions: VecDeque<IoAction>,
     pub(super) events: VecDeque<ClientCoreEvent>,
 }
 
@@ -154,15 +154,15 @@ impl ClientCore {
             in_flight: InFlightRequests::default(),
             scheduler: RequestScheduler::default(),
             last_flush_route: (0, false),
-            next_producer: 0,
+            next_producer_to_flush: 0,
             last_request_id: 0,
             last_handle: 0,
             wake_at: now,
-            dirty_at: None,
-            transmits: VecDeque::new(),
+            unflushed_input_at: None,
+            pending_io_actions: VecDeque::new(),
             events: VecDeque::new(),
         };
-        core.mark_dirty(now);
+        core.schedule_flush(now);
         core
     }
 
@@ -178,7 +178,12 @@ impl ClientCore {
     ) -> LocalProducerId {
         let key = LocalProducerId(self.next_handle());
         let instance = Instance(self.rng.random());
-        self.start_open(now, key, PendingProducerOpen::new(name.to_owned(), instance, options), deadline);
+        self.start_opening_producer(
+            now,
+            key,
+            PendingProducerOpen::new(name.to_owned(), instance, options),
+            deadline,
+        );
         key
     }
 
@@ -195,12 +200,18 @@ impl ClientCore {
         let key = LocalProducerId(self.next_handle());
         let instance = Instance(self.rng.random());
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        let options = ProducerOptions { from: None, sequence_mode: SequenceMode::Internal, ..options };
-        self.start_open(now, key, PendingProducerOpen::session(instance, ttl_ms, options), deadline);
+        let options =
+            ProducerOptions { first_sequence: None, sequence_mode: SequenceMode::Internal, ..options };
+        self.start_opening_producer(
+            now,
+            key,
+            PendingProducerOpen::for_session(instance, ttl_ms, options),
+            deadline,
+        );
         key
     }
 
-    fn start_open(
+    fn start_opening_producer(
         &mut self,
         now: MonotonicInstant,
         key: LocalProducerId,
@@ -210,11 +221,11 @@ impl ClientCore {
         self.start_call(
             CallOrigin::Opening(key),
             TargetBroker::Leader,
-            opening.request(),
+            opening.current_request(),
             RequestAttempts::new(deadline),
         );
         self.pending_opens.insert(key, opening);
-        self.mark_dirty(now);
+        self.schedule_flush(now);
     }
 
     /// Assigns the producer's next sequence numbers to a batch, and queues it. Returns the first sequence number, which
@@ -238,7 +249,7 @@ impl ClientCore {
         let open = self.producers.get_mut(&producer).ok_or(EnqueueError::NotOpen)?;
         let first = open.append(now, self.last_handle, batch, deadline)?;
         self.reschedule(now, producer.0);
-        self.mark_dirty(now);
+        self.schedule_flush(now);
         Ok(first)
     }
 
@@ -259,7 +270,7 @@ impl ClientCore {
         let open = self.producers.get_mut(&producer).ok_or(EnqueueError::NotOpen)?;
         let first = open.transact(now, token_cutoff, transaction, deadline)?;
         self.reschedule(now, producer.0);
-        self.mark_dirty(now);
+        self.schedule_flush(now);
         Ok(first)
     }
 
@@ -327,11 +338,11 @@ impl ClientCore {
         request: impl Into<Request>,
         deadline: MonotonicInstant,
     ) -> CallId {
-        self.mark_dirty(now);
+        self.schedule_flush(now);
         let request = request.into();
         let to = if request.is_write() { TargetBroker::Leader } else { target };
         let call = self.start_call(CallOrigin::Caller, to, request, RequestAttempts::new(deadline));
-        if let Some(broker) = target.broker().filter(|broker| !self.routing.knows(*broker)) {
+        if let Some(broker) = target.broker().filter(|broker| !self.routing.is_known_broker(*broker)) {
             self.remove_call(call);
             self.events.push_back(ClientCoreEvent::CallFailed {
                 call,
@@ -362,7 +373,7 @@ impl ClientCore {
 
     /// Returns the fencing tokens that may belong to a scope: those for this scope, and the unscoped ones.
     pub fn tokens(&self, scope: &FenceScope) -> impl Iterator<Item = Token> {
-        self.tokens.candidates(scope)
+        self.tokens.candidates_for_scope(scope)
     }
 
     /// Stops sending a fencing token.
@@ -391,7 +402,7 @@ impl ClientCore {
     pub fn await_offset(&mut self, now: MonotonicInstant, subscription: LocalSubscriptionId, offset: Offset) {
         if self.subscriptions.get_mut(&subscription).is_some_and(|state| state.await_offset(offset)) {
             self.reopen_stream(now, subscription);
-            self.mark_dirty(now);
+            self.schedule_flush(now);
         }
     }
 
@@ -405,7 +416,7 @@ impl ClientCore {
         let key = LocalSubscriptionId(self.next_handle());
         self.subscriptions.insert(key, state);
         self.scheduler.insert(key.0, RequestLane::Subscriptions, MonotonicInstant::NEVER);
-        self.mark_dirty(now);
+        self.schedule_flush(now);
         key
     }
 
@@ -415,14 +426,14 @@ impl ClientCore {
         let stream = self.subscriptions.remove(&subscription).and_then(|state| state.stream());
         if let Some((id, broker)) = stream {
             self.in_flight.remove(id);
-            self.transmits.push_back(IoAction::Unsubscribe { broker, id });
+            self.pending_io_actions.push_back(IoAction::Unsubscribe { broker, id });
         }
     }
 
     /// Reports that a requested connection is established, and passes the broker's hello.
     pub fn handle_connected(&mut self, now: MonotonicInstant, broker: BrokerId, hello: &ServerHello) {
         if let Err(reason) = self.check_hello(broker, hello) {
-            self.transmits.push_back(IoAction::Disconnect { broker });
+            self.pending_io_actions.push_back(IoAction::Disconnect { broker });
             self.events.push_back(ClientCoreEvent::HandshakeFailed { broker, reason });
             return self.handle_disconnected(now, broker);
         }
@@ -431,7 +442,7 @@ impl ClientCore {
             self.log_time_ms = (hello.log_time_ms, now);
             self.events.push_back(ClientCoreEvent::Connected { broker });
         }
-        self.mark_dirty(now);
+        self.schedule_flush(now);
     }
 
     fn check_hello(&self, broker: BrokerId, hello: &ServerHello) -> Result<(), Rejection> {
@@ -458,8 +469,8 @@ impl ClientCore {
     /// Reports the members that a broker of the cluster has named.
     pub fn handle_members(&mut self, now: MonotonicInstant, members: &[Member]) {
         self.routing.update_members(members);
-        self.routing.hedge_connect(now);
-        self.mark_dirty(now);
+        self.routing.switch_if_slow_to_connect(now);
+        self.schedule_flush(now);
     }
 
     /// Reports that a large response from a broker is still arriving. The reads that wait for this broker are then not
@@ -477,12 +488,12 @@ impl ClientCore {
     pub fn handle_disconnected(&mut self, now: MonotonicInstant, broker: BrokerId) {
         self.routing.on_disconnected(now, broker);
         self.fail_in_flight(now, broker);
-        self.mark_dirty(now);
+        self.schedule_flush(now);
     }
 
     /// Closes a connection that the router no longer uses.
     pub(super) fn drop_connection(&mut self, now: MonotonicInstant, broker: BrokerId) {
-        self.transmits.push_back(IoAction::Disconnect { broker });
+        self.pending_io_actions.push_back(IoAction::Disconnect { broker });
         self.fail_in_flight(now, broker);
     }
 
@@ -502,7 +513,7 @@ impl ClientCore {
                 state.attempts.back_off(now, pause);
             }
         }
-        self.publish(output);
+        self.apply_producer_output(output);
         self.reschedule_all(now);
     }
 
@@ -523,20 +534,20 @@ impl ClientCore {
             if self.routing.on_leader_changed(now, broker, changed) {
                 self.drop_connection(now, changed.leader);
             }
-            return self.mark_dirty(now);
+            return self.schedule_flush(now);
         }
         if let Response::MembersChanged(members) = &response {
             return self.handle_members(now, members);
         }
         if let Response::FollowerUnreachable(follower) = response {
             self.routing.avoid_follower(now, follower);
-            return self.mark_dirty(now);
+            return self.schedule_flush(now);
         }
         self.dispatch_response(now, broker, id, response);
     }
 
     /// Fails a request that could not be encoded, with the rejection that any broker would send.
-    pub fn handle_unsendable(
+    pub fn handle_unencodable_request(
         &mut self,
         now: MonotonicInstant,
         broker: BrokerId,
@@ -557,7 +568,7 @@ impl ClientCore {
             return;
         };
         self.on_response(now, id, attempt, response);
-        self.mark_dirty(now);
+        self.schedule_flush(now);
     }
 
     /// Reports that a subscription's stream was closed without a final response.
@@ -567,7 +578,7 @@ impl ClientCore {
         };
         if let RequestOwner::Subscription(key) = attempt.owner {
             self.on_stream_ended_by_broker(now, key, attempt, id);
-            self.mark_dirty(now);
+            self.schedule_flush(now);
         }
     }
 
@@ -579,26 +590,26 @@ impl ClientCore {
         self.expire_response_timer(now);
         self.expire_subscribe_timer(now);
         let mut output = ProducerOutput::default();
-        let expired = self.scheduler.expired(now);
+        let expired = self.scheduler.expired_handles(now);
         for &key in &expired {
             if let Some(producer) = self.producers.get_mut(&LocalProducerId(key)) {
                 producer.handle_timeouts(now, &mut output);
             }
         }
-        self.publish(output);
+        self.apply_producer_output(output);
         for key in expired {
             self.expire_call(now, CallId(key));
             self.reschedule(now, key);
         }
-        self.mark_dirty(now);
+        self.schedule_flush(now);
     }
 
     /// Returns the next I/O action, if any. Requests to one broker must be sent in this order.
     pub fn poll_transmit(&mut self) -> Option<IoAction> {
-        if let Some(now) = self.dirty_at.take() {
+        if let Some(now) = self.unflushed_input_at.take() {
             self.flush(now);
         }
-        self.transmits.pop_front()
+        self.pending_io_actions.pop_front()
     }
 
     /// Returns the next event, if any.
@@ -634,7 +645,7 @@ impl ClientCore {
 
     /// Returns the subscription that owns the stream with this request id.
     #[must_use]
-    pub fn subscription(&self, id: RequestId) -> Option<LocalSubscriptionId> {
+    pub fn subscription_for_stream(&self, id: RequestId) -> Option<LocalSubscriptionId> {
         match self.in_flight.get(id)?.owner {
             RequestOwner::Subscription(key) => Some(key),
             RequestOwner::Call(_) | RequestOwner::Batch(..) | RequestOwner::Probe => None,
@@ -653,35 +664,35 @@ impl ClientCore {
     /// Returns the size in bytes that a producer's next batch should not exceed, so that it delays other writes only
     /// briefly. The size follows the rate at which the producer's batches are acknowledged.
     #[must_use]
-    pub fn batch_bytes(&self, producer: LocalProducerId) -> Option<usize> {
+    pub fn batch_bytes_limit(&self, producer: LocalProducerId) -> Option<usize> {
         Some(self.producers.get(&producer)?.batch_sizer.batch_bytes(self.round_trip()))
     }
 
     /// Returns whether a request belongs to a producer of large batches. The driver sends such requests on a stream of
     /// their own, so that the client's other requests do not wait behind them.
     #[must_use]
-    pub fn is_bulk(&self, id: RequestId) -> bool {
+    pub fn is_bulk_request(&self, id: RequestId) -> bool {
         let Some(RequestOwner::Batch(key, _)) = self.in_flight.get(id).map(|sent| sent.owner) else {
             return false;
         };
-        self.producers.get(&key).is_some_and(|producer| producer.is_bulk)
+        self.producers.get(&key).is_some_and(|producer| producer.has_sent_bulk_write)
     }
 
     /// Returns whether all batches of a producer have an outcome.
     #[must_use]
-    pub fn is_idle(&self, producer: LocalProducerId) -> bool {
+    pub fn is_producer_idle(&self, producer: LocalProducerId) -> bool {
         self.producers.get(&producer).is_none_or(Producer::is_idle)
     }
 
     /// Returns the first offset that a subscription has not delivered yet.
     #[must_use]
-    pub fn position(&self, subscription: LocalSubscriptionId) -> Option<Offset> {
+    pub fn subscription_position(&self, subscription: LocalSubscriptionId) -> Option<Offset> {
         self.subscriptions.get(&subscription).map(Subscription::position)
     }
 
-    pub(super) fn publish(&mut self, output: ProducerOutput) {
+    pub(super) fn apply_producer_output(&mut self, output: ProducerOutput) {
         self.events.extend(output.events);
-        self.cancel_attempts(output.cancelled);
+        self.cancel_attempts(output.cancelled_attempts);
     }
 
     pub(super) fn cancel_attempts(&mut self, ids: impl IntoIterator<Item = RequestId>) {
@@ -689,8 +700,8 @@ impl ClientCore {
     }
 
     /// Schedules a flush. It runs once, in the next `poll_transmit`, after all inputs are handled.
-    fn mark_dirty(&mut self, now: MonotonicInstant) {
-        self.dirty_at = Some(now);
+    fn schedule_flush(&mut self, now: MonotonicInstant) {
+        self.unflushed_input_at = Some(now);
     }
 
     pub(super) fn next_handle(&mut self) -> u64 {

@@ -38,7 +38,7 @@ pub(super) struct FencingTokens {
 #[derive(Debug)]
 struct HeldToken {
     /// The value of the core's handle counter when the token was added. It orders the token relative to requests.
-    added_at: u64,
+    added_at_handle: u64,
     scopes: Vec<FenceScope>,
 }
 
@@ -60,7 +60,7 @@ impl FencingTokens {
         for scope in &scopes {
             self.by_scope.entry(scope.clone()).or_default().insert(token);
         }
-        self.held.insert(token, HeldToken { added_at: since, scopes });
+        self.held.insert(token, HeldToken { added_at_handle: since, scopes });
         Ok(())
     }
 
@@ -77,18 +77,23 @@ impl FencingTokens {
     /// Returns the token cutoff that excludes all tokens above `newest`: the value of the core's handle counter just
     /// before the first of them was added. Returns `None` if there is no such token.
     pub(super) fn cutoff_excluding_newer(&self, newest: Token) -> Option<u64> {
-        self.held.range((Excluded(newest), Unbounded)).map(|(_, held)| held.added_at - 1).min()
+        self.held.range((Excluded(newest), Unbounded)).map(|(_, held)| held.added_at_handle - 1).min()
     }
 
     /// All tokens that may belong to a scope: its own, and those with unknown scopes.
-    pub(super) fn candidates(&self, scope: &FenceScope) -> impl Iterator<Item = Token> {
+    pub(super) fn candidates_for_scope(&self, scope: &FenceScope) -> impl Iterator<Item = Token> {
         self.by_scope.get(scope).into_iter().flatten().chain(&self.unscoped).copied()
     }
 
     /// Returns the newest token that the client held for a scope when the core's handle counter was `as_of`. The leader
     /// accepts no older token.
     pub(super) fn newest_for_scope(&self, scope: &FenceScope, as_of: u64) -> Option<Token> {
-        self.by_scope.get(scope)?.iter().rev().copied().find(|token| self.held[token].added_at <= as_of)
+        self.by_scope
+            .get(scope)?
+            .iter()
+            .rev()
+            .copied()
+            .find(|token| self.held[token].added_at_handle <= as_of)
     }
 
     /// Returns the fencing tokens that a request needs, in ascending order. `as_of` is the core's handle counter when
@@ -104,7 +109,7 @@ impl FencingTokens {
             return Vec::new();
         }
         let mut found: BTreeSet<_> =
-            self.unscoped.iter().copied().filter(|token| self.held[token].added_at <= as_of).collect();
+            self.unscoped.iter().copied().filter(|token| self.held[token].added_at_handle <= as_of).collect();
         let mut add = |scope: &FenceScope| {
             found.extend(self.newest_for_scope(scope, as_of));
             (found.len() <= TOKENS_MAX).then_some(())
@@ -198,23 +203,23 @@ mod tests {
         protocol::{Epoch, GetEndRequest, KeepAliveRequest, ProducerId, Sequence},
     };
 
-    fn prefix(prefix: impl Into<Bytes>) -> FenceScope {
+    fn prefix_scope(prefix: impl Into<Bytes>) -> FenceScope {
         FenceScope::Prefix(prefix.into())
     }
 
     /// Returns a token set in which token `n` fences the scope at index `n`, and was added at key counter `n`.
-    fn holding(scopes: impl IntoIterator<Item = FenceScope>) -> FencingTokens {
+    fn tokens_for_scopes(scopes: impl IntoIterator<Item = FenceScope>) -> FencingTokens {
         let mut tokens = FencingTokens::default();
         (0..).zip(scopes).for_each(|(n, scope)| tokens.insert(Token(n), vec![scope], n).unwrap());
         tokens
     }
 
-    fn request(transaction: Transaction) -> Request {
+    fn txn_request(transaction: Transaction) -> Request {
         transaction.into_request(ProducerId(1), Epoch(1), Sequence(0)).into()
     }
 
-    fn needed(tokens: &FencingTokens, op: Op) -> Vec<u64> {
-        let needed = tokens.required_for(&request(Transaction::new().otherwise(op)), None, u64::MAX);
+    fn required_tokens(tokens: &FencingTokens, op: Op) -> Vec<u64> {
+        let needed = tokens.required_for(&txn_request(Transaction::new().otherwise(op)), None, u64::MAX);
         needed.into_iter().map(|token| token.0).collect()
     }
 
@@ -223,24 +228,27 @@ mod tests {
         let words = ["", "a", "aa", "aab", "ab", "aba", "abb", "b", "ba", "bb"];
         for subset in 0..1_u32 << words.len() {
             let held: Vec<_> = (0..words.len()).filter(|n| subset >> n & 1 == 1).map(|n| words[n]).collect();
-            let tokens = holding(held.iter().copied().map(prefix));
+            let tokens = tokens_for_scopes(held.iter().copied().map(prefix_scope));
             let tokens_where = |is_needed: &dyn Fn(&str) -> bool| -> Vec<u64> {
                 (0..).zip(&held).filter(|(_, held)| is_needed(held)).map(|(n, _)| n).collect()
             };
             for key in words {
-                assert_eq!(needed(&tokens, Op::put(key, "")), tokens_where(&|held| key.starts_with(held)));
+                assert_eq!(
+                    required_tokens(&tokens, Op::put(key, "")),
+                    tokens_where(&|held| key.starts_with(held))
+                );
                 let keys = KeyRange::between(key, "ba");
                 let touched = tokens_where(&|held| key.starts_with(held) || keys.contains(held.as_bytes()));
-                assert_eq!(needed(&tokens, Op::delete(keys)), touched, "{held:?} from {key:?}");
+                assert_eq!(required_tokens(&tokens, Op::delete(keys)), touched, "{held:?} from {key:?}");
             }
         }
     }
 
     #[test]
     fn reads_and_lease_renewals_get_no_token() {
-        let mut tokens = holding([FenceScope::Log]);
+        let mut tokens = tokens_for_scopes([FenceScope::Log]);
         tokens.insert(Token(7), Vec::new(), 1).unwrap();
-        assert_eq!(needed(&tokens, Op::put("a", "")), [0, 7]);
+        assert_eq!(required_tokens(&tokens, Op::put("a", "")), [0, 7]);
         for request in
             [GetEndRequest::now().into(), KeepAliveRequest { sessions: vec![ProducerId(1)] }.into()]
         {
@@ -250,8 +258,8 @@ mod tests {
 
     #[test]
     fn write_gets_the_newest_token_that_predates_it() {
-        let mut tokens = holding([prefix("a"), prefix("a"), prefix("a")]);
-        let put = request(Transaction::new().then(Op::put("a", "")));
+        let mut tokens = tokens_for_scopes([prefix_scope("a"), prefix_scope("a"), prefix_scope("a")]);
+        let put = txn_request(Transaction::new().then(Op::put("a", "")));
         assert_eq!(tokens.required_for(&put, None, 1), [Token(1)]);
         assert_eq!(tokens.required_for(&put, None, 2), [Token(2)]);
         (0..3).for_each(|n| tokens.remove(Token(n)));
@@ -260,8 +268,8 @@ mod tests {
 
     #[test]
     fn token_search_stops_above_the_per_request_limit() {
-        let tokens = holding((0..10_000).map(|n| prefix(format!("{n}/"))));
-        assert_eq!(needed(&tokens, Op::put("4711/a", "")), [4711]);
-        assert_eq!(needed(&tokens, Op::delete(KeyRange::all())).len(), TOKENS_MAX + 1);
+        let tokens = tokens_for_scopes((0..10_000).map(|n| prefix_scope(format!("{n}/"))));
+        assert_eq!(required_tokens(&tokens, Op::put("4711/a", "")), [4711]);
+        assert_eq!(required_tokens(&tokens, Op::delete(KeyRange::all())).len(), TOKENS_MAX + 1);
     }
 }

@@ -11,17 +11,17 @@ use crate::protocol::{
 /// A batch or transaction that has sequence numbers and is in a producer's window.
 #[derive(Debug)]
 pub(super) struct InFlightWrite {
-    pub(super) first: Sequence,
-    pub(super) count: u32,
+    pub(super) first_sequence: Sequence,
+    pub(super) sequence_count: u32,
     pub(super) payload: WritePayload,
     /// The value of the core's handle counter when the write was enqueued. Fencing tokens that were added later are not
     /// sent with the write.
     pub(super) token_cutoff: u64,
     /// The total [`WritePayload::dedup_entries`] of the producer's earlier writes.
-    pub(super) entries_before: u64,
-    pub(super) done: bool,
+    pub(super) dedup_entries_before: u64,
+    pub(super) has_outcome: bool,
     /// Whether a leader has reported the batch as stored on its own disk, and the event was emitted.
-    pub(super) accepted: bool,
+    pub(super) is_acked_by_leader: bool,
     /// The failure to report if no attempt turns out to be written. Once it is set, the batch is not resent.
     pub(super) pending_failure: Option<NotAppliedError>,
     /// When to stop retrying, early enough to abort the batch before its deadline. `MonotonicInstant::NEVER` if it must
@@ -63,29 +63,29 @@ impl WritePayload {
 
 impl InFlightWrite {
     pub(super) fn new(
-        first: Sequence,
-        count: u32,
+        first_sequence: Sequence,
+        sequence_count: u32,
         payload: WritePayload,
-        (key, entries_before): (u64, u64),
+        (key, dedup_entries_before): (u64, u64),
         (abort_at, deadline): (MonotonicInstant, MonotonicInstant),
     ) -> Self {
         let attempts = RequestAttempts::new(deadline);
         Self {
-            first,
-            count,
+            first_sequence,
+            sequence_count,
             payload,
             token_cutoff: key,
-            entries_before,
-            done: false,
-            accepted: false,
+            dedup_entries_before,
+            has_outcome: false,
+            is_acked_by_leader: false,
             pending_failure: None,
             abort_at,
             attempts,
         }
     }
 
-    pub(super) fn end(&self) -> Sequence {
-        self.first.plus(self.count.into())
+    pub(super) fn end_sequence(&self) -> Sequence {
+        self.first_sequence.plus(self.sequence_count.into())
     }
 
     /// Returns the deadline, which for a batch is at least `earliest`. A transaction keeps its deadline, because its
@@ -105,16 +105,17 @@ impl InFlightWrite {
     /// Splits a batch at the `bounds` that are inside it. The parts keep its deadline. Returns `None` if no bound is
     /// inside it, or if this is a transaction.
     pub(super) fn split(&self, bounds: &[Sequence], id: ProducerId, epoch: Epoch) -> Option<Vec<Self>> {
-        bounds.iter().find(|bound| self.first < **bound && **bound < self.end())?;
+        bounds.iter().find(|bound| self.first_sequence < **bound && **bound < self.end_sequence())?;
         let WritePayload::Batch(bytes) = &self.payload else { return None };
         let batch = Batch::parse_trusted(bytes.clone()).and_then(|batch| batch.decompressed());
         let batch = batch.expect("this producer built the batch");
-        let mut parts = vec![(self.first, BatchBuilder::new())];
-        for (sequence, record) in (self.first.0..).zip(batch.records()) {
+        let mut parts = vec![(self.first_sequence, BatchBuilder::new())];
+        for (sequence, record) in (self.first_sequence.0..).zip(batch.records()) {
             let record = record.expect("this producer built the batch");
             let (_, part) = parts.last_mut().expect("`parts` is never empty");
             // A part can be full before its end, if its timestamps need wider deltas than those of the whole batch.
-            if sequence > self.first.0 && bounds.contains(&Sequence(sequence)) || part.push(&record).is_err()
+            if sequence > self.first_sequence.0 && bounds.contains(&Sequence(sequence))
+                || part.push(&record).is_err()
             {
                 let mut part = BatchBuilder::new();
                 part.push(&record).expect("the record has fit into a batch before");
@@ -123,13 +124,13 @@ impl InFlightWrite {
         }
         let deadline = self.attempts.deadline();
         let part = |(first, builder): (Sequence, BatchBuilder)| {
-            let count = builder.count() as u32;
+            let count = builder.record_count() as u32;
             let payload = WritePayload::Batch(builder.seal(id, epoch, first));
             Self::new(
                 first,
                 count,
                 payload,
-                (self.token_cutoff, self.entries_before),
+                (self.token_cutoff, self.dedup_entries_before),
                 (self.abort_at, deadline),
             )
         };

@@ -31,24 +31,24 @@ pub(super) struct SentRequest {
     pub(super) lane: RequestLane,
     pub(super) broker: BrokerId,
     /// The routing generation, or 0 if the request was sent directly to a broker instead of being routed to the leader.
-    pub(super) generation: u64,
+    pub(super) routing_generation: u64,
     pub(super) sent_at: MonotonicInstant,
 }
 
 impl SentRequest {
     /// Returns whether the request was sent directly to a broker, instead of being routed to the leader.
     pub(super) fn is_direct(&self) -> bool {
-        self.generation == 0
+        self.routing_generation == 0
     }
 }
 
 /// The attempts that await a response, by request id.
 ///
-/// Invariant: `counts` has the number of entries of `by_id` for each broker and lane.
+/// Invariant: `counts_by_lane` has the number of entries of `by_id` for each broker and lane.
 #[derive(Debug, Default)]
 pub(super) struct InFlightRequests {
     by_id: BTreeMap<RequestId, SentRequest>,
-    counts: BTreeMap<(BrokerId, RequestLane), usize>,
+    counts_by_lane: BTreeMap<(BrokerId, RequestLane), usize>,
 }
 
 impl InFlightRequests {
@@ -57,13 +57,13 @@ impl InFlightRequests {
     }
 
     pub(super) fn insert(&mut self, id: RequestId, request: SentRequest) {
-        *self.counts.entry((request.broker, request.lane)).or_default() += 1;
+        *self.counts_by_lane.entry((request.broker, request.lane)).or_default() += 1;
         self.by_id.insert(id, request);
     }
 
     pub(super) fn remove(&mut self, id: RequestId) {
         if let Some(request) = self.by_id.remove(&id) {
-            self.counts.entry((request.broker, request.lane)).and_modify(|count| *count -= 1);
+            self.counts_by_lane.entry((request.broker, request.lane)).and_modify(|count| *count -= 1);
         }
     }
 
@@ -71,14 +71,14 @@ impl InFlightRequests {
     pub(super) fn remove_broker(&mut self, broker: BrokerId) -> bool {
         let before = self.by_id.len();
         self.by_id.retain(|_, request| request.broker != broker);
-        self.counts.retain(|(at, _), _| *at != broker);
+        self.counts_by_lane.retain(|(at, _), _| *at != broker);
         self.by_id.len() < before
     }
 
     /// Returns whether a call or batch for the leader awaits a response from a broker that `is_included` selects.
     pub(super) fn has_leader_request(&self, is_included: impl Fn(BrokerId) -> bool) -> bool {
         use RequestLane::{Calls, Producers, Renewals};
-        self.counts.iter().any(|((broker, lane), count)| {
+        self.counts_by_lane.iter().any(|((broker, lane), count)| {
             *count > 0
                 && matches!(lane, Renewals | Calls(TargetBroker::Leader) | Producers)
                 && is_included(*broker)
@@ -93,6 +93,6 @@ impl InFlightRequests {
             RequestLane::Subscriptions => usize::MAX,
             RequestLane::Probes => 1,
         };
-        self.counts.get(&(broker, lane)).is_some_and(|count| *count >= limit)
+        self.counts_by_lane.get(&(broker, lane)).is_some_and(|count| *count >= limit)
     }
 }

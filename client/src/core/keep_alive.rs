@@ -23,7 +23,7 @@ const COALESCE_DIVISOR: u32 = 4;
 #[derive(Debug, Default)]
 pub(super) struct KeepAliveSchedule {
     sessions: BTreeMap<LocalProducerId, RenewedSession>,
-    due: BTreeSet<(MonotonicInstant, LocalProducerId)>,
+    by_due_time: BTreeSet<(MonotonicInstant, LocalProducerId)>,
     in_flight: BTreeMap<CallId, Renewal>,
 }
 
@@ -59,14 +59,14 @@ impl KeepAliveSchedule {
     ) {
         let due = now.after(ttl / RENEWALS_PER_TTL);
         self.sessions.insert(producer, RenewedSession { session, ttl, state: RenewalState::Due(due) });
-        self.due.insert((due, producer));
+        self.by_due_time.insert((due, producer));
     }
 
     /// Stops renewing a session. Returns the keep-alive call in flight if it renews no other session and can be
     /// cancelled.
     pub(super) fn remove(&mut self, producer: LocalProducerId) -> Option<CallId> {
         match self.sessions.remove(&producer)?.state {
-            RenewalState::Due(due) => _ = self.due.remove(&(due, producer)),
+            RenewalState::Due(due) => _ = self.by_due_time.remove(&(due, producer)),
             RenewalState::InFlight(call) => {
                 let renewal = self.in_flight.get_mut(&call)?;
                 renewal.open_producers -= 1;
@@ -80,7 +80,7 @@ impl KeepAliveSchedule {
 
     /// Returns the time at which the next renewal is due.
     pub(super) fn next_due(&self) -> MonotonicInstant {
-        self.due.first().map_or(MonotonicInstant::NEVER, |(due, _)| *due)
+        self.by_due_time.first().map_or(MonotonicInstant::NEVER, |(due, _)| *due)
     }
 
     /// Starts a renewal of the sessions that are due soon. Returns the request and the longest of their TTLs.
@@ -91,11 +91,11 @@ impl KeepAliveSchedule {
     ) -> (KeepAliveRequest, Duration) {
         let (mut producers, mut sessions, mut ttl) = (Vec::new(), Vec::new(), Duration::ZERO);
         while sessions.len() < RENEWALS_MAX
-            && let Some(&(due, producer)) = self.due.first()
+            && let Some(&(due, producer)) = self.by_due_time.first()
             && let Some(entry) = self.sessions.get_mut(&producer)
             && due <= now.after(entry.ttl / RENEWALS_PER_TTL / COALESCE_DIVISOR)
         {
-            self.due.pop_first();
+            self.by_due_time.pop_first();
             entry.state = RenewalState::InFlight(call);
             producers.push(producer);
             sessions.push(entry.session);

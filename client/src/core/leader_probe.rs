@@ -34,7 +34,7 @@ pub(super) struct ResponseTimer {
 
 impl ClientCore {
     /// Starts the response timer if requests wait for the target, and sends a probe if one is needed.
-    pub(super) fn flush_probe(&mut self, now: MonotonicInstant, route: Route) {
+    pub(super) fn send_probe_if_needed(&mut self, now: MonotonicInstant, route: Route) {
         let broker = route.broker;
         self.response_timer.take_if(|timer| timer.route.generation != route.generation);
         let needs_confirmation = !route.is_confirmed && self.in_flight.has_leader_request(|at| at != broker);
@@ -48,7 +48,7 @@ impl ClientCore {
             let id = self.register_attempt(now, route, RequestLane::Probes, RequestOwner::Probe);
             let (context, request) =
                 (self.request_metadata(now, MonotonicInstant::NEVER), GetStatusRequest.into());
-            self.transmits.push_back(IoAction::Request { broker, id, context, request });
+            self.pending_io_actions.push_back(IoAction::Request { broker, id, context, request });
         }
     }
 
@@ -91,13 +91,13 @@ impl ClientCore {
                 if status.role != RaftRole::Leader
                     || !self.routing.confirm_leader(now, probe.broker, status.term)
                 {
-                    self.routing.redirect(now, probe.generation, status.leader);
+                    self.routing.redirect(now, probe.routing_generation, status.leader);
                 }
             }
             // A rejection, such as for a quota, shows only that the broker is alive. The router's backoff delays the
             // next probe for an unconfirmed target.
-            _ if self.routing.is_confirmed() => {}
-            _ => self.routing.redirect(now, probe.generation, None),
+            _ if self.routing.has_confirmed_leader() => {}
+            _ => self.routing.redirect(now, probe.routing_generation, None),
         }
     }
 }

@@ -63,12 +63,12 @@ impl PendingProducerOpen {
     }
 
     /// Starts opening a session for an anonymous producer.
-    pub(super) fn session(instance: Instance, ttl_ms: u64, options: ProducerOptions) -> Self {
+    pub(super) fn for_session(instance: Instance, ttl_ms: u64, options: ProducerOptions) -> Self {
         Self { name: String::new(), instance, options, phase: OpenProducerPhase::Session { ttl_ms } }
     }
 
     /// Returns the TTL if this opens a session.
-    pub(super) fn ttl(&self) -> Option<Duration> {
+    pub(super) fn session_ttl(&self) -> Option<Duration> {
         match self.phase {
             OpenProducerPhase::Session { ttl_ms } => Some(Duration::from_millis(ttl_ms)),
             OpenProducerPhase::Lookup | OpenProducerPhase::Open { .. } => None,
@@ -76,7 +76,7 @@ impl PendingProducerOpen {
     }
 
     /// Returns the request of the current phase.
-    pub(super) fn request(&self) -> Request {
+    pub(super) fn current_request(&self) -> Request {
         let (name, instance) = (self.name.clone(), self.instance);
         match self.phase {
             OpenProducerPhase::Lookup => ListProducersRequest { from: name, limit: 1 }.into(),
@@ -95,8 +95,8 @@ impl PendingProducerOpen {
         match (self.phase, outcome) {
             (OpenProducerPhase::Lookup, CallOutcome::Success(Response::ListProducers(page))) => {
                 match page.named(&self.name) {
-                    Some(existing) => self.open(existing.epoch, existing.next),
-                    None => self.open(Epoch::default(), Sequence(0)),
+                    Some(existing) => self.enter_open_phase(existing.epoch, existing.next),
+                    None => self.enter_open_phase(Epoch::default(), Sequence(0)),
                 }
             }
             (_, CallOutcome::Success(Response::OpenProducer(producer)))
@@ -109,11 +109,11 @@ impl PendingProducerOpen {
             }
             (_, CallOutcome::Rejected(Rejection::Fenced { .. })) if !attempts.is_in_doubt() => {
                 self.phase = OpenProducerPhase::Lookup;
-                OpenProducerAction::Send { request: self.request(), backs_off: true }
+                OpenProducerAction::Send { request: self.current_request(), backs_off: true }
             }
             // Only a faulty broker responds with another instance's producer.
             (_, CallOutcome::Success(_)) => {
-                OpenProducerAction::Send { request: self.request(), backs_off: true }
+                OpenProducerAction::Send { request: self.current_request(), backs_off: true }
             }
             (_, CallOutcome::Rejected(rejection)) => {
                 OpenProducerAction::Failed(OpenProducerFailure::Rejected(rejection))
@@ -127,11 +127,11 @@ impl PendingProducerOpen {
     /// Moves from the lookup phase to the open phase. If the requested first sequence number would leave a gap, the
     /// open fails here, before the current writer is fenced. The producer's next sequence number never decreases, so
     /// this check stays valid.
-    fn open(&mut self, expected_epoch: Epoch, next: Sequence) -> OpenProducerAction {
-        if let Some(from) = self.options.from.filter(|from| *from > next) {
+    fn enter_open_phase(&mut self, expected_epoch: Epoch, next: Sequence) -> OpenProducerAction {
+        if let Some(from) = self.options.first_sequence.filter(|from| *from > next) {
             return OpenProducerAction::Failed(OpenProducerFailure::Gap { from, next });
         }
         self.phase = OpenProducerPhase::Open { expected_epoch };
-        OpenProducerAction::Send { request: self.request(), backs_off: false }
+        OpenProducerAction::Send { request: self.current_request(), backs_off: false }
     }
 }

@@ -112,7 +112,7 @@ impl PendingCall {
                 return None;
             }
         };
-        let (class, retry_after) = (rejection.class(), rejection.retry_after());
+        let (class, retry_after) = (rejection.retry_class(), rejection.retry_after());
         self.attempts.on_rejection(id, rejection.clone());
         let was_late = matches!(rejection, Rejection::DeadlinePassed { .. });
         if class == RetryClass::Permanent && !was_late {

@@ -66,14 +66,14 @@ const BULK_BYTES_MIN: usize = 16 << 10;
 pub(super) struct ProducerOutput {
     pub(super) events: Vec<ClientCoreEvent>,
     /// The attempts whose responses are no longer needed.
-    pub(super) cancelled: Vec<RequestId>,
+    pub(super) cancelled_attempts: Vec<RequestId>,
 }
 
 /// The client-side state of an open producer.
 ///
 /// Invariants:
 /// - the sequence numbers in the window are contiguous and end at `next_sequence`, and the first batch is not done;
-/// - each batch before index `unsent` is done, is pending at the target of `generation`, or will never be resent;
+/// - each batch before index `first_unsent_index` is done, is pending at the target of `generation`, or will never be resent;
 /// - no batch from index `in_flight_max` on is sent, because a broker must keep every batch that may be retried;
 /// - each batch leaves the window with exactly one event (one per part, if it is split);
 /// - no batch after `aborting_through` is sent, and `aborting_through` is `None` once the producer is fenced or broken.
@@ -88,21 +88,21 @@ pub(super) struct Producer {
     pub(super) window: VecDeque<InFlightWrite>,
     in_flight_max: usize,
     /// The total [`WritePayload::dedup_entries`] of all writes so far.
-    dedup_entries: u64,
-    pub(super) unsent: usize,
-    generation: u64,
+    total_dedup_entries: u64,
+    pub(super) first_unsent_index: usize,
+    routing_generation: u64,
     sequence_mode: SequenceMode,
     acks: Acks,
     /// The producer's next sequence number when it was opened. Earlier sequence numbers cannot be aborted.
-    next_at_open: Sequence,
+    next_sequence_at_open: Sequence,
     /// The last sequence number of the abort in progress, if any.
     pub(super) aborting_through: Option<Sequence>,
     /// The sequence numbers of the batches that reached their deadline before they could be aborted. They are aborted
     /// before the next batch is written.
-    pub(super) expired: Option<Range<Sequence>>,
+    pub(super) expired_sequences: Option<Range<Sequence>>,
     /// False if no batch in the window has a pending failure, so the window need not be scanned for one to abort.
     pub(super) has_pending_failures: bool,
-    pub(super) fenced: Option<Rejection>,
+    pub(super) fencing_rejection: Option<Rejection>,
     pub(super) broken_at: Option<Sequence>,
     /// The rejection of an abort, if that has broken the producer.
     pub(super) abort_rejection: Option<Rejection>,
@@ -113,7 +113,7 @@ pub(super) struct Producer {
     earliest_deadline: MonotonicInstant,
     pub(super) batch_sizer: BatchSizer,
     /// Whether the producer has sent a write of at least [`BULK_BYTES_MIN`] since its window was last empty.
-    pub(super) is_bulk: bool,
+    pub(super) has_sent_bulk_write: bool,
     /// The producer's next timer: the earliest retry or deadline of its batches.
     pub(super) wake_at: MonotonicInstant,
 }
@@ -126,32 +126,32 @@ impl Producer {
             id: opened.id,
             epoch: opened.epoch,
             scope: (!opened.name.is_empty()).then(|| FenceScope::Producer(opened.name.clone())),
-            next_sequence: options.from.unwrap_or(opened.next),
+            next_sequence: options.first_sequence.unwrap_or(opened.next),
             window: VecDeque::new(),
             in_flight_max: options.in_flight_batches.clamp(1, IN_FLIGHT_BATCHES_MAX),
-            dedup_entries: 0,
-            unsent: 0,
-            generation: 0,
+            total_dedup_entries: 0,
+            first_unsent_index: 0,
+            routing_generation: 0,
             sequence_mode: options.sequence_mode,
             acks: options.acks,
-            next_at_open: opened.next,
+            next_sequence_at_open: opened.next,
             aborting_through: None,
-            expired: None,
+            expired_sequences: None,
             has_pending_failures: false,
-            fenced: None,
+            fencing_rejection: None,
             broken_at: None,
             abort_rejection: None,
             batch_timeout: Duration::ZERO,
             earliest_deadline: MonotonicInstant(0),
             batch_sizer: BatchSizer::default(),
-            is_bulk: false,
+            has_sent_bulk_write: false,
             wake_at: MonotonicInstant::NEVER,
         }
     }
 
     /// Checks that the producer is neither fenced nor broken.
     pub(super) fn check_writable(&self) -> Result<(), EnqueueError> {
-        match self.fenced {
+        match self.fencing_rejection {
             Some(Rejection::Fenced { by, .. }) => Err(EnqueueError::Fenced { by }),
             _ if self.broken_at.is_some() => Err(EnqueueError::Broken),
             _ => Ok(()),
@@ -167,7 +167,7 @@ impl Producer {
         deadline: MonotonicInstant,
     ) -> Result<Sequence, EnqueueError> {
         self.check_writable()?;
-        let count = builder.count() as u32;
+        let count = builder.record_count() as u32;
         let batch = builder.seal(self.id, self.epoch, self.next_sequence);
         self.batch_timeout = self.batch_timeout.max(now.until(deadline));
         Ok(self.enqueue(now, key, count, WritePayload::Batch(batch), deadline.max(self.earliest_deadline)))
@@ -202,9 +202,9 @@ impl Producer {
             MonotonicInstant::NEVER
         };
         let batch =
-            InFlightWrite::new(first, count, payload, (key, self.dedup_entries), (abort_at, deadline));
-        self.dedup_entries += batch.payload.dedup_entries();
-        self.next_sequence = batch.end();
+            InFlightWrite::new(first, count, payload, (key, self.total_dedup_entries), (abort_at, deadline));
+        self.total_dedup_entries += batch.payload.dedup_entries();
+        self.next_sequence = batch.end_sequence();
         self.wake_at = self.wake_at.min(deadline).min(abort_at);
         self.window.push_back(batch);
         first
@@ -212,16 +212,16 @@ impl Producer {
 
     /// Returns whether the producer may abort a batch that starts at this sequence number.
     fn is_abortable(&self, first: Sequence) -> bool {
-        self.sequence_mode == SequenceMode::Internal && first >= self.next_at_open
+        self.sequence_mode == SequenceMode::Internal && first >= self.next_sequence_at_open
     }
 
     /// Returns the lowest sequence number that may still be retried. A fenced producer returns 0, because the new
     /// writer may still send lower sequence numbers.
     fn first_unacked(&self) -> Sequence {
-        if self.fenced.is_some() {
+        if self.fencing_rejection.is_some() {
             return Sequence(0);
         }
-        self.window.front().map_or(self.next_sequence, |batch| batch.first)
+        self.window.front().map_or(self.next_sequence, |batch| batch.first_sequence)
     }
 
     /// Returns the next request to send on this route, with its fencing token cutoff and its deadline.
@@ -231,44 +231,45 @@ impl Producer {
         now: MonotonicInstant,
         route: Route,
     ) -> Option<(Request, u64, MonotonicInstant)> {
-        if self.generation != route.generation {
-            self.generation = route.generation;
-            self.unsent = 0;
+        if self.routing_generation != route.generation {
+            self.routing_generation = route.generation;
+            self.first_unsent_index = 0;
         }
-        while self.unsent < self.in_flight_max
-            && let Some(batch) = self.window.get(self.unsent)
+        while self.first_unsent_index < self.in_flight_max
+            && let Some(batch) = self.window.get(self.first_unsent_index)
             && self.fits_dedup_window(batch)
         {
-            if !batch.done && self.may_send(batch) && !batch.attempts.is_pending_at(route.broker) {
-                let would_overtake = self.starts_bulk(batch) && self.has_batch_pending_at(route.broker);
+            if !batch.has_outcome && self.may_send(batch) && !batch.attempts.is_pending_at(route.broker) {
+                let would_overtake = self.starts_bulk_mode(batch) && self.has_batch_pending_at(route.broker);
                 let deadline = batch.extended_deadline(self.earliest_deadline);
                 return (batch.attempts.is_due(now)
                     && batch.attempts.needs_attempt(route)
                     && !would_overtake)
-                    .then(|| (self.request(batch), batch.token_cutoff, deadline));
+                    .then(|| (self.build_request(batch), batch.token_cutoff, deadline));
             }
-            self.unsent += 1;
+            self.first_unsent_index += 1;
         }
         None
     }
 
     /// Returns whether a broker can remember this write and all earlier ones that may be retried.
     fn fits_dedup_window(&self, batch: &InFlightWrite) -> bool {
-        let earlier = batch.entries_before - self.window[0].entries_before;
+        let earlier = batch.dedup_entries_before - self.window[0].dedup_entries_before;
         earlier + batch.payload.dedup_entries() <= IN_FLIGHT_BATCHES_MAX as u64
     }
 
-    fn starts_bulk(&self, batch: &InFlightWrite) -> bool {
-        !self.is_bulk && batch.payload.data_bytes() >= BULK_BYTES_MIN
+    fn starts_bulk_mode(&self, batch: &InFlightWrite) -> bool {
+        !self.has_sent_bulk_write && batch.payload.data_bytes() >= BULK_BYTES_MIN
     }
 
     fn may_send(&self, batch: &InFlightWrite) -> bool {
-        let alive = self.fenced.is_some() || self.broken_at.is_none_or(|broken| batch.first < broken);
-        let after_abort = self.aborting_through.is_some_and(|through| batch.first > through);
+        let alive = self.fencing_rejection.is_some()
+            || self.broken_at.is_none_or(|broken| batch.first_sequence < broken);
+        let after_abort = self.aborting_through.is_some_and(|through| batch.first_sequence > through);
         alive && !after_abort && batch.pending_failure.is_none()
     }
 
-    fn request(&self, batch: &InFlightWrite) -> Request {
+    fn build_request(&self, batch: &InFlightWrite) -> Request {
         let first_unacked = self.first_unacked();
         match &batch.payload {
             WritePayload::Batch(batch) => {
@@ -282,16 +283,16 @@ impl Producer {
 
     /// Returns whether a batch awaits a response from this broker.
     pub(super) fn has_batch_pending_at(&self, broker: BrokerId) -> bool {
-        self.window.iter().any(|batch| !batch.done && batch.attempts.is_pending_at(broker))
+        self.window.iter().any(|batch| !batch.has_outcome && batch.attempts.is_pending_at(broker))
     }
 
     /// Records that the request from `next_to_send` was sent. Returns its first sequence number.
     pub(super) fn record_sent(&mut self, id: RequestId, broker: BrokerId) -> Sequence {
-        self.is_bulk |= self.starts_bulk(&self.window[self.unsent]);
-        let batch = &mut self.window[self.unsent];
+        self.has_sent_bulk_write |= self.starts_bulk_mode(&self.window[self.first_unsent_index]);
+        let batch = &mut self.window[self.first_unsent_index];
         batch.attempts.record_sent(id, broker);
-        self.unsent += 1;
-        batch.first
+        self.first_unsent_index += 1;
+        batch.first_sequence
     }
 
     /// Handles the response to an attempt of the batch that starts at `first`.
@@ -304,20 +305,20 @@ impl Producer {
         backoff: impl FnOnce(u32) -> Duration,
         output: &mut ProducerOutput,
     ) {
-        let Some(at) = self.find(first) else { return };
+        let Some(at) = self.find_window_index(first) else { return };
         match response {
             Response::Append(appended) if self.matches_response(at, &appended) => {
                 self.earliest_deadline = now.after(self.batch_timeout);
                 self.batch_sizer.on_ack(now, self.window[at].payload.data_bytes());
-                self.finish(at, BatchOutcome::Written(appended), output);
-                self.resume_after_gap(self.unsent);
+                self.finish_batch(at, BatchOutcome::Written(appended), output);
+                self.resume_after_gap(self.first_unsent_index);
             }
             Response::Accepted(appended) if self.matches_response(at, &appended) => {
-                self.on_accepted(at, appended, output);
+                self.on_leader_ack(at, appended, output);
             }
             Response::Txn(transacted) if matches!(self.window[at].payload, WritePayload::Transaction(_)) => {
-                self.finish(at, BatchOutcome::TxnCommitted(transacted), output);
-                self.resume_after_gap(self.unsent);
+                self.finish_batch(at, BatchOutcome::TxnCommitted(transacted), output);
+                self.resume_after_gap(self.first_unsent_index);
             }
             Response::Rejected(rejection) => self.on_rejection(now, at, id, rejection, backoff, output),
             _ => self.window[at].attempts.mark_lost(id),
@@ -326,29 +327,34 @@ impl Producer {
     }
 
     /// Returns whether `appended` can be the response to the batch at index `at`. For sequence numbers from
-    /// `next_at_open` on, the records must have been written by this epoch. Identical records from another epoch are a
+    /// `next_sequence_at_open` on, the records must have been written by this epoch. Identical records from another epoch are a
     /// different write.
     fn matches_response(&self, at: usize, appended: &AppendResponse) -> bool {
         let batch = &self.window[at];
         let is_own =
             appended.epoch == self.epoch && appended.rest.iter().all(|span| span.epoch == self.epoch);
-        let is_plausible = is_own || batch.first < self.next_at_open;
+        let is_plausible = is_own || batch.first_sequence < self.next_sequence_at_open;
         inject_bug!(OtherWritersAppendAcknowledged, let is_plausible = true);
-        appended.count == batch.count && is_plausible && matches!(batch.payload, WritePayload::Batch(_))
+        appended.count == batch.sequence_count
+            && is_plausible
+            && matches!(batch.payload, WritePayload::Batch(_))
     }
 
-    fn find(&self, first: Sequence) -> Option<usize> {
-        let at = self.window.partition_point(|batch| batch.first < first);
-        self.window.get(at).is_some_and(|batch| batch.first == first && !batch.done).then_some(at)
+    fn find_window_index(&self, first: Sequence) -> Option<usize> {
+        let at = self.window.partition_point(|batch| batch.first_sequence < first);
+        self.window
+            .get(at)
+            .is_some_and(|batch| batch.first_sequence == first && !batch.has_outcome)
+            .then_some(at)
     }
 
     /// Reports, once, that the leader has stored the batch. The batch stays in the window until a quorum has it.
-    fn on_accepted(&mut self, at: usize, response: AppendResponse, output: &mut ProducerOutput) {
+    fn on_leader_ack(&mut self, at: usize, response: AppendResponse, output: &mut ProducerOutput) {
         let batch = &mut self.window[at];
-        if !std::mem::replace(&mut batch.accepted, true) {
+        if !std::mem::replace(&mut batch.is_acked_by_leader, true) {
             output.events.push(ClientCoreEvent::Accepted {
                 producer: self.handle,
-                first: batch.first,
+                first: batch.first_sequence,
                 response,
             });
         }
@@ -376,15 +382,15 @@ impl Producer {
         attempts.on_rejection(id, rejection.clone());
         match rejection {
             Rejection::Fenced { .. } => {
-                self.fence(rejection.clone());
+                self.mark_fenced(rejection.clone());
                 // Sequence numbers from before the producer was opened may be written, and later ones are not. Split
                 // the batch between them.
-                if !self.split(at, &[self.next_at_open], output) {
+                if !self.split_batch(at, &[self.next_sequence_at_open], output) {
                     self.finish_rejected(at, rejection, output);
                 }
             }
             Rejection::Aborted { first, end } => {
-                if !self.split(at, &[first, end], output) {
+                if !self.split_batch(at, &[first, end], output) {
                     if self.sequence_mode == SequenceMode::External {
                         self.mark_broken_at(at);
                     }
@@ -397,14 +403,14 @@ impl Producer {
             }
             // Split off the committed prefix. If `up_to` is not inside the batch, the response is invalid, and the
             // batch is left to time out.
-            Rejection::PartlyCommitted { up_to } => _ = self.split(at, &[up_to], output),
+            Rejection::PartlyCommitted { up_to } => _ = self.split_batch(at, &[up_to], output),
             Rejection::AlreadyCommitted { .. } => self.on_already_committed(at, output),
             // The gap closes when the previous batch is resent, or that batch fails. So back off and retry.
             Rejection::SequenceGap { .. } | Rejection::DeadlinePassed { .. } => {
                 attempts.back_off(now, backoff(attempts.retries()));
                 self.schedule_resend(now, at);
             }
-            _ => match rejection.class() {
+            _ => match rejection.retry_class() {
                 RetryClass::Backoff => {
                     attempts.back_off(
                         now,
@@ -413,14 +419,14 @@ impl Producer {
                     self.schedule_resend(now, at);
                 }
                 RetryClass::OtherBroker | RetryClass::Unknown => self.schedule_resend(now, at),
-                RetryClass::Permanent => self.mark_failing(at, NotAppliedError::Rejected(rejection)),
+                RetryClass::Permanent => self.set_pending_failure(at, NotAppliedError::Rejected(rejection)),
             },
         }
     }
 
     fn schedule_resend(&mut self, now: MonotonicInstant, at: usize) {
         self.wake_at = self.wake_at.min(self.window[at].attempts.next_wake(now));
-        self.unsent = self.unsent.min(at);
+        self.first_unsent_index = self.first_unsent_index.min(at);
     }
 
     /// Handles an `AlreadyCommitted` rejection: the batch's sequence numbers are committed, but the broker has evicted
@@ -430,35 +436,35 @@ impl Producer {
     /// the producer was fenced, because `first_unacked` protects every batch that it may retry. The newer epoch may
     /// have written them, so the outcome is unknown.
     fn on_already_committed(&mut self, at: usize, output: &mut ProducerOutput) {
-        if self.split(at, &[self.next_at_open], output) {
+        if self.split_batch(at, &[self.next_sequence_at_open], output) {
             return;
         }
-        if self.window[at].first < self.next_at_open {
-            return self.finish(at, BatchOutcome::AlreadyCommitted, output);
+        if self.window[at].first_sequence < self.next_sequence_at_open {
+            return self.finish_batch(at, BatchOutcome::AlreadyCommitted, output);
         }
         self.mark_broken_at(at);
         self.finish_unknown(at, output);
     }
 
-    pub(super) fn fence(&mut self, rejection: Rejection) {
-        self.fenced = Some(rejection);
+    pub(super) fn mark_fenced(&mut self, rejection: Rejection) {
+        self.fencing_rejection = Some(rejection);
         self.aborting_through = None;
-        self.unsent = 0;
+        self.first_unsent_index = 0;
     }
 
     /// Splits a batch at the bounds where the outcome of its sequence numbers changes. No attempt of the whole batch
     /// can be written any more. Returns false if no bound is inside the batch.
-    fn split(&mut self, at: usize, bounds: &[Sequence], output: &mut ProducerOutput) -> bool {
+    fn split_batch(&mut self, at: usize, bounds: &[Sequence], output: &mut ProducerOutput) -> bool {
         let Some(parts) = self.window[at].split(bounds, self.id, self.epoch) else { return false };
-        output.cancelled.extend(self.window[at].attempts.request_ids());
+        output.cancelled_attempts.extend(self.window[at].attempts.request_ids());
         self.window.remove(at);
         (at..).zip(parts).for_each(|(index, part)| self.window.insert(index, part));
-        self.unsent = self.unsent.min(at);
+        self.first_unsent_index = self.first_unsent_index.min(at);
         true
     }
 
     pub(super) fn mark_broken_at(&mut self, at: usize) {
-        self.mark_broken_from(self.window[at].first);
+        self.mark_broken_from(self.window[at].first_sequence);
     }
 
     pub(super) fn mark_broken_from(&mut self, first: Sequence) {
@@ -471,23 +477,23 @@ impl Producer {
     }
 
     pub(super) fn finish_failed(&mut self, at: usize, reason: NotAppliedError, output: &mut ProducerOutput) {
-        self.finish(at, BatchOutcome::Failed(reason), output);
+        self.finish_batch(at, BatchOutcome::Failed(reason), output);
     }
 
     fn finish_unknown(&mut self, at: usize, output: &mut ProducerOutput) {
         let last = self.window[at].attempts.last_rejection().cloned();
-        self.finish(at, BatchOutcome::Unknown { last }, output);
+        self.finish_batch(at, BatchOutcome::Unknown { last }, output);
     }
 
-    fn finish(&mut self, at: usize, outcome: BatchOutcome, output: &mut ProducerOutput) {
+    fn finish_batch(&mut self, at: usize, outcome: BatchOutcome, output: &mut ProducerOutput) {
         let (producer, batch) = (self.handle, &mut self.window[at]);
-        assert!(!batch.done, "a batch has one outcome");
-        batch.done = true;
-        output.cancelled.extend(batch.attempts.request_ids());
+        assert!(!batch.has_outcome, "a batch has one outcome");
+        batch.has_outcome = true;
+        output.cancelled_attempts.extend(batch.attempts.request_ids());
         output.events.push(ClientCoreEvent::WriteFinished {
             producer,
-            first: batch.first,
-            count: batch.count,
+            first: batch.first_sequence,
+            count: batch.sequence_count,
             outcome,
         });
     }
@@ -505,7 +511,7 @@ impl Producer {
         }
         for at in 0..self.window.len() {
             let batch = &mut self.window[at];
-            if batch.done {
+            if batch.has_outcome {
                 continue;
             }
             batch.extend_deadline(self.earliest_deadline);
@@ -514,7 +520,7 @@ impl Producer {
                 self.on_deadline(at, output);
             } else if abort_at <= now && self.window[at].pending_failure.is_none() && self.can_abort() {
                 let last = self.window[at].attempts.last_rejection().cloned();
-                self.mark_failing(at, NotAppliedError::TimedOut { last });
+                self.set_pending_failure(at, NotAppliedError::TimedOut { last });
             }
         }
         self.advance_window(output);
@@ -522,7 +528,7 @@ impl Producer {
     }
 
     fn next_wake(&self, now: MonotonicInstant) -> MonotonicInstant {
-        let batches = self.window.iter().filter(|batch| !batch.done).map(|batch| {
+        let batches = self.window.iter().filter(|batch| !batch.has_outcome).map(|batch| {
             let abort_at = if batch.abort_at > now { batch.abort_at } else { MonotonicInstant::NEVER };
             batch.attempts.next_wake(now).min(abort_at)
         });
@@ -530,7 +536,7 @@ impl Producer {
     }
 
     fn on_deadline(&mut self, at: usize, output: &mut ProducerOutput) {
-        if self.is_abortable(self.window[at].first) && self.can_abort() {
+        if self.is_abortable(self.window[at].first_sequence) && self.can_abort() {
             self.abort_later(at);
         } else {
             self.mark_broken_at(at);
@@ -545,15 +551,15 @@ impl Producer {
 
     /// Finishes the batches whose outcome is now determined, and removes finished batches from the front of the window.
     pub(super) fn advance_window(&mut self, output: &mut ProducerOutput) {
-        if self.fenced.is_some() || self.broken_at.is_some() {
+        if self.fencing_rejection.is_some() || self.broken_at.is_some() {
             for at in 0..self.window.len() {
                 self.finish_if_determined(at, output);
             }
         }
-        while self.window.pop_front_if(|batch| batch.done).is_some() {
-            self.unsent = self.unsent.saturating_sub(1);
+        while self.window.pop_front_if(|batch| batch.has_outcome).is_some() {
+            self.first_unsent_index = self.first_unsent_index.saturating_sub(1);
         }
-        self.is_bulk &= !self.window.is_empty();
+        self.has_sent_bulk_write &= !self.window.is_empty();
         self.has_pending_failures =
             self.has_pending_failures && self.window.iter().any(|batch| batch.pending_failure.is_some());
     }
@@ -562,20 +568,20 @@ impl Producer {
     /// it is in doubt, no response can arrive, and it will not be resent.
     fn finish_if_determined(&mut self, at: usize, output: &mut ProducerOutput) {
         let batch = &self.window[at];
-        if batch.done {
+        if batch.has_outcome {
             return;
         }
-        let predates_open = batch.first < self.next_at_open;
-        let reason = match (&batch.pending_failure, &self.fenced, self.broken_at) {
+        let predates_open = batch.first_sequence < self.next_sequence_at_open;
+        let reason = match (&batch.pending_failure, &self.fencing_rejection, self.broken_at) {
             (Some(failure), ..) => failure.clone(),
             // A batch with sequence numbers from before the producer was opened may already be committed. Send it to
             // find out, even though it cannot be written now.
             (None, Some(_), _) if predates_open => return,
             (None, Some(fenced), _) => NotAppliedError::Rejected(fenced.clone()),
-            (None, None, Some(broken)) if broken < batch.first && predates_open => {
+            (None, None, Some(broken)) if broken < batch.first_sequence && predates_open => {
                 return self.finish_unknown(at, output);
             }
-            (None, None, Some(broken)) if broken < batch.first => self
+            (None, None, Some(broken)) if broken < batch.first_sequence => self
                 .abort_rejection
                 .clone()
                 .map_or(NotAppliedError::EarlierBatchFailed, NotAppliedError::Rejected),
@@ -583,7 +589,7 @@ impl Producer {
         };
         if !batch.attempts.is_in_doubt() {
             self.finish_failed(at, reason, output);
-        } else if !batch.attempts.is_waiting() && !self.may_send(batch) {
+        } else if !batch.attempts.is_awaiting_response() && !self.may_send(batch) {
             self.finish_unknown(at, output);
         }
     }

@@ -27,48 +27,51 @@ pub(super) enum RequestLane {
 
 /// The ready queues and timers. Items are identified by the core's handles, which are unique across lanes.
 ///
-/// Invariant: `ready` and `timers` refer only to keys of `items`, with the lane and the time that are stored there.
+/// Invariant: `ready_handles` and `timers` refer only to keys of `lane_and_timer_by_handle`, with the lane and the time that are stored there.
 #[derive(Debug, Default)]
 pub(super) struct RequestScheduler {
-    items: BTreeMap<u64, (RequestLane, MonotonicInstant)>,
-    ready: BTreeSet<(RequestLane, u64)>,
+    lane_and_timer_by_handle: BTreeMap<u64, (RequestLane, MonotonicInstant)>,
+    ready_handles: BTreeSet<(RequestLane, u64)>,
     timers: BTreeSet<(MonotonicInstant, u64)>,
 }
 
 impl RequestScheduler {
     /// Adds a call, producer or subscription to a ready queue, and sets its timer.
     pub(super) fn insert(&mut self, key: u64, lane: RequestLane, timer: MonotonicInstant) {
-        self.items.insert(key, (lane, MonotonicInstant::NEVER));
-        self.ready.insert((lane, key));
+        self.lane_and_timer_by_handle.insert(key, (lane, MonotonicInstant::NEVER));
+        self.ready_handles.insert((lane, key));
         self.set_timer(key, timer);
     }
 
     pub(super) fn remove(&mut self, key: u64) {
-        if let Some((lane, timer)) = self.items.remove(&key) {
-            self.ready.remove(&(lane, key));
+        if let Some((lane, timer)) = self.lane_and_timer_by_handle.remove(&key) {
+            self.ready_handles.remove(&(lane, key));
             self.timers.remove(&(timer, key));
         }
     }
 
     pub(super) fn lane(&self, key: u64) -> Option<RequestLane> {
-        self.items.get(&key).map(|(lane, _)| *lane)
+        self.lane_and_timer_by_handle.get(&key).map(|(lane, _)| *lane)
     }
 
     pub(super) fn handles(&self) -> Vec<u64> {
-        self.items.keys().copied().collect()
+        self.lane_and_timer_by_handle.keys().copied().collect()
     }
 
     pub(super) fn set_ready(&mut self, key: u64, lane: RequestLane, is_ready: bool) {
         if is_ready {
-            self.ready.insert((lane, key));
+            self.ready_handles.insert((lane, key));
         } else {
-            self.ready.remove(&(lane, key));
+            self.ready_handles.remove(&(lane, key));
         }
     }
 
     /// Replaces the timer of an item. [`MonotonicInstant::NEVER`] clears it.
     pub(super) fn set_timer(&mut self, key: u64, at: MonotonicInstant) {
-        let Some((_, timer)) = self.items.get_mut(&key).filter(|(_, timer)| *timer != at) else { return };
+        let Some((_, timer)) = self.lane_and_timer_by_handle.get_mut(&key).filter(|(_, timer)| *timer != at)
+        else {
+            return;
+        };
         self.timers.remove(&(std::mem::replace(timer, at), key));
         if at != MonotonicInstant::NEVER {
             self.timers.insert((at, key));
@@ -77,16 +80,16 @@ impl RequestScheduler {
 
     /// Returns the first ready item of a lane whose handle is at least `from`.
     pub(super) fn first_ready(&self, lane: RequestLane, from: u64) -> Option<u64> {
-        self.ready.range((lane, from)..=(lane, u64::MAX)).next().map(|(_, key)| *key)
+        self.ready_handles.range((lane, from)..=(lane, u64::MAX)).next().map(|(_, key)| *key)
     }
 
     /// Returns the next non-empty ready queue after `lane`.
     pub(super) fn ready_lane_after(&self, lane: RequestLane) -> Option<RequestLane> {
-        self.ready.range((Excluded((lane, u64::MAX)), Unbounded)).next().map(|(lane, _)| *lane)
+        self.ready_handles.range((Excluded((lane, u64::MAX)), Unbounded)).next().map(|(lane, _)| *lane)
     }
 
     /// Returns the handles of the calls, producers and subscriptions whose timers have expired. The timers stay set.
-    pub(super) fn expired(&self, now: MonotonicInstant) -> Vec<u64> {
+    pub(super) fn expired_handles(&self, now: MonotonicInstant) -> Vec<u64> {
         self.timers.range(..=(now, u64::MAX)).map(|(_, key)| *key).collect()
     }
 

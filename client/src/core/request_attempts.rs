@@ -27,12 +27,12 @@ struct RequestAttempt {
 
 /// All attempts of one request.
 ///
-/// Invariants: `pending` has at most one attempt per broker; `lost` never becomes false again.
+/// Invariants: `pending` has at most one attempt per broker; `has_lost_attempt` never becomes false again.
 #[derive(Debug)]
 pub(super) struct RequestAttempts {
     deadline: MonotonicInstant,
     pending: Vec<RequestAttempt>,
-    lost: bool,
+    has_lost_attempt: bool,
     backoff_until: MonotonicInstant,
     retries: u32,
     last_rejection: Option<Rejection>,
@@ -43,7 +43,7 @@ impl RequestAttempts {
         Self {
             deadline,
             pending: Vec::new(),
-            lost: false,
+            has_lost_attempt: false,
             backoff_until: MonotonicInstant(0),
             retries: 0,
             last_rejection: None,
@@ -88,17 +88,17 @@ impl RequestAttempts {
     /// Returns whether an attempt on this route can achieve more than the pending ones. An unconfirmed target would
     /// probably reject it, after it has used the same slow link.
     pub(super) fn needs_attempt(&self, route: Route) -> bool {
-        !self.is_waiting() || (route.is_confirmed && !self.is_pending_at(route.broker))
+        !self.is_awaiting_response() || (route.is_confirmed && !self.is_pending_at(route.broker))
     }
 
     /// Returns whether any attempt may have been applied, or may still be.
     pub(super) fn is_in_doubt(&self) -> bool {
-        inject_bug!(RejectionWhileInDoubt, return self.is_waiting());
-        self.is_waiting() || self.lost
+        inject_bug!(RejectionWhileInDoubt, return self.is_awaiting_response());
+        self.is_awaiting_response() || self.has_lost_attempt
     }
 
     /// Returns whether a response may still arrive.
-    pub(super) fn is_waiting(&self) -> bool {
+    pub(super) fn is_awaiting_response(&self) -> bool {
         !self.pending.is_empty()
     }
 
@@ -109,30 +109,30 @@ impl RequestAttempts {
     }
 
     /// Removes an attempt that got a definite response.
-    pub(super) fn close(&mut self, id: RequestId) {
+    pub(super) fn mark_answered(&mut self, id: RequestId) {
         self.pending.retain(|attempt| attempt.id != id);
     }
 
     /// Removes an attempt whose response leaves its outcome unknown.
     pub(super) fn mark_lost(&mut self, id: RequestId) {
-        self.close(id);
-        self.lost = true;
+        self.mark_answered(id);
+        self.has_lost_attempt = true;
     }
 
     /// Marks the attempt that was sent to a disconnected broker as lost, so that the request is due immediately.
     pub(super) fn on_disconnected(&mut self, broker: BrokerId) {
         if self.is_pending_at(broker) {
             self.pending.retain(|attempt| attempt.broker != broker);
-            (self.lost, self.backoff_until) = (true, MonotonicInstant(0));
+            (self.has_lost_attempt, self.backoff_until) = (true, MonotonicInstant(0));
         }
     }
 
     /// Ends a rejected attempt, and keeps the rejection to report it at the deadline. "Not the leader" and
     /// "unavailable" are not informative, so they do not replace another rejection.
     pub(super) fn on_rejection(&mut self, id: RequestId, rejection: Rejection) {
-        match rejection.class() {
+        match rejection.retry_class() {
             RetryClass::Unknown => self.mark_lost(id),
-            RetryClass::OtherBroker | RetryClass::Backoff | RetryClass::Permanent => self.close(id),
+            RetryClass::OtherBroker | RetryClass::Backoff | RetryClass::Permanent => self.mark_answered(id),
         }
         let is_informative = |rejection: &Rejection| {
             !matches!(rejection, Rejection::NotLeader { .. } | Rejection::Unavailable)
@@ -192,7 +192,7 @@ mod tests {
         let mut attempts = RequestAttempts::new(MonotonicInstant(100));
         attempts.record_sent(RequestId(1), BROKER);
         assert!(attempts.is_in_doubt());
-        attempts.close(RequestId(1));
+        attempts.mark_answered(RequestId(1));
         assert!(!attempts.is_in_doubt());
     }
 
@@ -201,9 +201,9 @@ mod tests {
         let mut attempts = RequestAttempts::new(MonotonicInstant(100));
         attempts.record_sent(RequestId(1), BROKER);
         attempts.record_sent(RequestId(2), BrokerId(2));
-        attempts.close(RequestId(2));
-        assert!(attempts.is_in_doubt() && attempts.is_waiting());
-        attempts.close(RequestId(1));
+        attempts.mark_answered(RequestId(2));
+        assert!(attempts.is_in_doubt() && attempts.is_awaiting_response());
+        attempts.mark_answered(RequestId(1));
         assert!(!attempts.is_in_doubt());
     }
 
@@ -213,8 +213,8 @@ mod tests {
         attempts.record_sent(RequestId(1), BROKER);
         attempts.on_disconnected(BROKER);
         attempts.record_sent(RequestId(2), BROKER);
-        attempts.close(RequestId(2));
-        assert!(attempts.is_in_doubt() && !attempts.is_waiting());
+        attempts.mark_answered(RequestId(2));
+        assert!(attempts.is_in_doubt() && !attempts.is_awaiting_response());
     }
 
     #[test]
@@ -234,7 +234,7 @@ mod tests {
         let mut attempts = RequestAttempts::new(MonotonicInstant(100));
         attempts.record_sent(RequestId(1), BROKER);
         attempts.on_disconnected(BrokerId(2));
-        attempts.close(RequestId(1));
+        attempts.mark_answered(RequestId(1));
         assert!(!attempts.is_in_doubt());
     }
 }

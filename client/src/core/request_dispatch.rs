@@ -22,18 +22,18 @@ use crate::protocol::{BrokerId, RequestId, RequestMetadata, limits::DEADLINE_MS_
 impl ClientCore {
     /// Queues all requests that can be sent now, and sets the next wake-up time.
     pub(super) fn flush(&mut self, now: MonotonicInstant) {
-        self.scheduler.expired(now).into_iter().for_each(|key| self.reschedule(now, key));
-        self.start_renewals(now);
+        self.scheduler.expired_handles(now).into_iter().for_each(|key| self.reschedule(now, key));
+        self.start_session_renewals(now);
         let wanted = self.flush_direct_calls(now);
-        if let Some(route) = self.routing.route(now, &mut self.transmits) {
+        if let Some(route) = self.routing.route(now, &mut self.pending_io_actions) {
             self.on_route_change(now, route);
             self.flush_calls(now, RequestLane::Renewals, Some(route));
             self.flush_calls(now, RequestLane::Calls(TargetBroker::Leader), Some(route));
             self.flush_producers(now, route);
             self.flush_subscriptions(now, route);
-            self.flush_probe(now, route);
+            self.send_probe_if_needed(now, route);
         }
-        self.routing.connect_standbys(now, &mut self.transmits);
+        self.routing.connect_standbys(now, &mut self.pending_io_actions);
         self.wake_at = self
             .routing
             .next_wake(now, &wanted)
@@ -56,7 +56,8 @@ impl ClientCore {
             }
             RequestLane::Producers => {
                 let key = LocalProducerId(key);
-                if let Some((request, deadline)) = self.producers.get_mut(&key).and_then(Producer::next_abort)
+                if let Some((request, deadline)) =
+                    self.producers.get_mut(&key).and_then(Producer::next_abort_request)
                 {
                     self.start_call(
                         CallOrigin::Abort(key),
@@ -102,8 +103,10 @@ impl ClientCore {
         let lane = RequestLane::Producers;
         let mut producers = std::mem::take(&mut self.producers);
         while !self.in_flight.is_full(route.broker, lane)
-            && let Some(key) =
-                self.scheduler.first_ready(lane, self.next_producer).or(self.scheduler.first_ready(lane, 0))
+            && let Some(key) = self
+                .scheduler
+                .first_ready(lane, self.next_producer_to_flush)
+                .or(self.scheduler.first_ready(lane, 0))
         {
             if let Some(producer) = producers.get_mut(&LocalProducerId(key)) {
                 self.flush_producer(now, route, producer);
@@ -111,7 +114,7 @@ impl ClientCore {
             }
             let is_full = self.in_flight.is_full(route.broker, lane);
             self.scheduler.set_ready(key, lane, is_full);
-            self.next_producer = if is_full { key + 1 } else { self.next_producer };
+            self.next_producer_to_flush = if is_full { key + 1 } else { self.next_producer_to_flush };
         }
         self.producers = producers;
     }
@@ -130,7 +133,12 @@ impl ClientCore {
             );
             let tokens = self.tokens.required_for(&request, producer.scope.as_ref(), as_of);
             let context = RequestMetadata { tokens, ..self.request_metadata(now, deadline) };
-            self.transmits.push_back(IoAction::Request { broker: route.broker, id, context, request });
+            self.pending_io_actions.push_back(IoAction::Request {
+                broker: route.broker,
+                id,
+                context,
+                request,
+            });
         }
     }
 
@@ -146,7 +154,13 @@ impl ClientCore {
         let id = RequestId(self.last_request_id);
         self.in_flight.insert(
             id,
-            SentRequest { owner, lane, broker: route.broker, generation: route.generation, sent_at: now },
+            SentRequest {
+                owner,
+                lane,
+                broker: route.broker,
+                routing_generation: route.generation,
+                sent_at: now,
+            },
         );
         id
     }

@@ -39,7 +39,7 @@ impl ClientCore {
     }
 
     /// Starts the renewals of sessions that are due.
-    pub(super) fn start_renewals(&mut self, now: MonotonicInstant) {
+    pub(super) fn start_session_renewals(&mut self, now: MonotonicInstant) {
         while self.keep_alives.next_due() <= now {
             let (request, ttl) = self.keep_alives.start_renewal(now, CallId(self.last_handle + 1));
             self.start_call(
@@ -60,7 +60,7 @@ impl ClientCore {
                 let route = match target {
                     TargetBroker::Leader => to_leader,
                     TargetBroker::Broker(broker) => {
-                        let is_up = self.routing.ensure_connected(now, broker, &mut self.transmits);
+                        let is_up = self.routing.ensure_connected(now, broker, &mut self.pending_io_actions);
                         is_up.then_some(Route::direct(broker))
                     }
                     TargetBroker::Any { .. } => {
@@ -101,7 +101,7 @@ impl ClientCore {
         context.tokens = self.tokens.required_for(&request, producer, pending.token_cutoff);
         context.tokens.extend_from_slice(&pending.tokens);
         let id = self.register_attempt(now, route, lane, RequestOwner::Call(call));
-        self.transmits.push_back(IoAction::Request { broker: route.broker, id, context, request });
+        self.pending_io_actions.push_back(IoAction::Request { broker: route.broker, id, context, request });
         if let Some(pending) = self.calls.get_mut(&call) {
             pending.attempts.record_sent(id, route.broker);
         }
@@ -124,7 +124,7 @@ impl ClientCore {
             && !pending.tokens.contains(token)
         {
             pending.tokens.push(*token);
-            return pending.attempts.close(id);
+            return pending.attempts.mark_answered(id);
         }
         let routing = &mut self.routing;
         let expired_at = match (&response, &pending.request) {
@@ -161,7 +161,7 @@ impl ClientCore {
             return;
         };
         if attempts.is_in_doubt() {
-            if !attempts.is_waiting() {
+            if !attempts.is_awaiting_response() {
                 self.end_call(now, call, CallOutcome::TimedOut);
             }
             return;
@@ -196,7 +196,9 @@ impl ClientCore {
         let Some(mut pending) = self.remove_call(call) else { return };
         match pending.origin {
             CallOrigin::Caller => self.events.push_back(outcome_event(call, &pending, outcome)),
-            CallOrigin::Opening(key) => self.continue_opening(now, key, &mut pending.attempts, outcome),
+            CallOrigin::Opening(key) => {
+                self.continue_opening_producer(now, key, &mut pending.attempts, outcome);
+            }
             CallOrigin::KeepAlive(_) => match outcome {
                 CallOutcome::Success(Response::KeepAlive(alive)) => {
                     self.keep_alives.finish_renewal(now, call, &alive.ttls_ms);
@@ -208,13 +210,13 @@ impl ClientCore {
                 if let Some(producer) = self.producers.get_mut(&key) {
                     producer.on_abort_finished(outcome, &mut output);
                 }
-                self.publish(output);
+                self.apply_producer_output(output);
                 self.reschedule(now, key.0);
             }
         }
     }
 
-    fn continue_opening(
+    fn continue_opening_producer(
         &mut self,
         now: MonotonicInstant,
         key: LocalProducerId,
@@ -232,7 +234,7 @@ impl ClientCore {
                 let call = self.start_call(CallOrigin::Opening(key), TargetBroker::Leader, request, attempts);
                 self.reschedule(now, call.0);
             }
-            OpenProducerAction::Opened(state) => self.on_opened(now, key, state),
+            OpenProducerAction::Opened(state) => self.on_producer_opened(now, key, state),
             OpenProducerAction::Failed(reason) => {
                 self.pending_opens.remove(&key);
                 self.events.push_back(ClientCoreEvent::OpenFailed { producer: key, reason });

@@ -61,7 +61,7 @@ impl ClientCore {
             let routing = &mut self.routing;
             producer.on_response(now, first, id, response, |pauses| routing.retry_delay(pauses), &mut output);
         }
-        self.publish(output);
+        self.apply_producer_output(output);
         self.reschedule(now, key.0);
     }
 
@@ -69,14 +69,14 @@ impl ClientCore {
     fn update_routing(&mut self, now: MonotonicInstant, attempt: SentRequest, response: &Response) {
         match response {
             Response::Rejected(Rejection::NotLeader { leader }) => {
-                self.routing.redirect(now, attempt.generation, *leader);
+                self.routing.redirect(now, attempt.routing_generation, *leader);
             }
-            Response::Rejected(rejection) => match rejection.class() {
+            Response::Rejected(rejection) => match rejection.retry_class() {
                 RetryClass::OtherBroker | RetryClass::Unknown => {
-                    self.routing.redirect(now, attempt.generation, None);
+                    self.routing.redirect(now, attempt.routing_generation, None);
                 }
                 RetryClass::Backoff => {}
-                RetryClass::Permanent => self.routing.confirm(attempt.generation),
+                RetryClass::Permanent => self.routing.confirm_target(attempt.routing_generation),
             },
             Response::Append(appended) => self.advance_last_seen(attempt, appended.end, Revision(0)),
             Response::Txn(done) => self.advance_last_seen(attempt, done.end, done.revision),
@@ -116,14 +116,14 @@ impl ClientCore {
     }
 
     /// Completes the opening of a named producer or a session.
-    pub(super) fn on_opened(
+    pub(super) fn on_producer_opened(
         &mut self,
         now: MonotonicInstant,
         key: LocalProducerId,
         state: protocol::ProducerInfo,
     ) {
         let Some(opening) = self.pending_opens.remove(&key) else { return };
-        if let Some(ttl) = opening.ttl() {
+        if let Some(ttl) = opening.session_ttl() {
             self.keep_alives.insert(now, key, state.id, ttl);
         }
         self.producers.insert(key, Producer::new(key, &state, opening.options));
@@ -143,7 +143,7 @@ impl ClientCore {
             self.restart_subscribe_timer(now, attempt.broker);
         }
         let Some(consumer) = self.subscriptions.get_mut(&subscription) else { return };
-        consumer.is_accepted = true;
+        consumer.is_stream_accepted = true;
         match response {
             Response::Delivery(delivery) => {
                 let (batches, validity) = consumer.on_delivery(&delivery);
@@ -165,12 +165,13 @@ impl ClientCore {
                         self.drop_connection(now, attempt.broker);
                     }
                     Some(Err(reason)) => {
-                        self.transmits.push_back(IoAction::Unsubscribe { broker: attempt.broker, id });
+                        self.pending_io_actions
+                            .push_back(IoAction::Unsubscribe { broker: attempt.broker, id });
                         self.end_subscription(subscription, id, reason);
                     }
                 }
             }
-            Response::Rejected(rejection) if rejection.class() == RetryClass::Permanent => {
+            Response::Rejected(rejection) if rejection.retry_class() == RetryClass::Permanent => {
                 self.end_subscription(subscription, id, SubscriptionFailure::Rejected(rejection));
             }
             Response::Subscribe(bounds) => consumer.topic_id = consumer.topic_id.or(bounds.topic_id),
@@ -180,7 +181,8 @@ impl ClientCore {
                 }
             }
             Response::Changes(changes) => {
-                let deduplicated = consumer.watch.as_mut().and_then(|watching| watching.accept(changes));
+                let deduplicated =
+                    consumer.watch.as_mut().and_then(|watching| watching.deduplicate_and_advance(changes));
                 consumer.attempts.reset_backoff();
                 match deduplicated {
                     Some(changes) if changes == WatchBatch::default() => {}

@@ -30,7 +30,7 @@ pub(super) enum DeliveryError {
 /// The client-side state of a tail or a watch.
 ///
 /// Invariants: `position` is the offset after the last delivered record, and never decreases. At most one stream is
-/// active, identified by `stream`. `failed_at` is at most `position`.
+/// active, identified by `stream`. `invalid_data_offset` is at most `position`.
 #[derive(Debug)]
 pub(super) struct Subscription {
     position: Offset,
@@ -46,9 +46,9 @@ pub(super) struct Subscription {
     pub(super) watch: Option<WatchCursor>,
     stream: Option<(RequestId, BrokerId)>,
     /// Whether the broker has responded on the active stream.
-    pub(super) is_accepted: bool,
+    pub(super) is_stream_accepted: bool,
     /// The position at which an earlier stream delivered invalid data.
-    failed_at: Option<Offset>,
+    invalid_data_offset: Option<Offset>,
     /// Tracks the backoff between two streams.
     pub(super) attempts: RequestAttempts,
 }
@@ -64,8 +64,8 @@ impl Subscription {
             catch_up_end: from,
             watch: None,
             stream: None,
-            is_accepted: false,
-            failed_at: None,
+            is_stream_accepted: false,
+            invalid_data_offset: None,
             attempts,
         }
     }
@@ -81,9 +81,9 @@ impl Subscription {
     }
 
     /// Returns the request that resumes the subscription on a new stream.
-    pub(super) fn request(&mut self) -> Request {
+    pub(super) fn resume_request(&mut self) -> Request {
         match &mut self.watch {
-            Some(watching) => watching.request().into(),
+            Some(watching) => watching.resume_request().into(),
             None => {
                 let progress_at = self.awaited_offset.filter(|offset| *offset > self.position);
                 let Self { position: from, topic_id, .. } = *self;
@@ -105,25 +105,25 @@ impl Subscription {
     }
 
     /// Returns whether a new stream may start with much data: records of the log, or a snapshot of a user's keys.
-    pub(super) fn is_bulk(&self) -> bool {
+    pub(super) fn may_start_with_bulk_data(&self) -> bool {
         self.watch.as_ref().is_none_or(WatchCursor::needs_snapshot) && !self.needs_leader()
     }
 
     /// Returns whether the leader must serve this subscription. Locks, groups and schedules watch sequor's own keys.
     /// They need the leader anyway, and a broken path to a follower must not delay them.
     pub(super) fn needs_leader(&self) -> bool {
-        self.watch.as_ref().is_some_and(WatchCursor::is_of_reserved_keys)
+        self.watch.as_ref().is_some_and(WatchCursor::watches_only_reserved_keys)
     }
 
     /// Whether a stream should be opened now.
-    pub(super) fn wants_stream(&self, now: MonotonicInstant) -> bool {
+    pub(super) fn should_open_stream(&self, now: MonotonicInstant) -> bool {
         self.stream.is_none() && self.attempts.is_due(now)
     }
 
     /// Records that a stream was opened, at a time when the log had reached `seen_end`.
     pub(super) fn on_stream_opened(&mut self, id: RequestId, broker: BrokerId, seen_end: Offset) {
         let seen_end = if self.filter.topic.is_some() { self.position } else { seen_end };
-        (self.stream, self.is_accepted, self.catch_up_end) = (Some((id, broker)), false, seen_end);
+        (self.stream, self.is_stream_accepted, self.catch_up_end) = (Some((id, broker)), false, seen_end);
     }
 
     /// Returns the active stream.
@@ -179,29 +179,32 @@ impl Subscription {
         protocol::StoredBatch { position, batch, .. }: protocol::StoredBatch,
         is_first: bool,
     ) -> Result<DeliveredBatch, DeliveryError> {
-        let offset = self.filter.topic.as_ref().and(position.topic_offset()).unwrap_or(position.offset);
-        let batch = decode_batch(batch).map_err(|reason| DeliveryError::Unreadable(offset, reason))?;
-        let unexpected = DeliveryError::UnexpectedOffset(offset);
+        let first_offset = self.filter.topic.as_ref().and(position.topic_offset()).unwrap_or(position.offset);
+        let batch = decode_batch(batch).map_err(|reason| DeliveryError::Unreadable(first_offset, reason))?;
+        let unexpected = DeliveryError::UnexpectedOffset(first_offset);
         if let Some(topic) = &self.filter.topic {
             let id = position.topic.map(|topic| topic.id).filter(|_| batch.topic() == Some(topic));
             if id.is_none_or(|id| *self.topic_id.get_or_insert(id) != id) {
                 return Err(unexpected);
             }
         }
-        let Some(end) = offset.0.checked_add(batch.count().into()) else { return Err(unexpected) };
-        let skip = match self.position.0.checked_sub(offset.0) {
-            Some(skip) => skip,
+        let Some(end) = first_offset.0.checked_add(batch.record_count().into()) else {
+            return Err(unexpected);
+        };
+        let records_to_skip = match self.position.0.checked_sub(first_offset.0) {
+            Some(records_to_skip) => records_to_skip,
             None if !self.filter.matches_all() => 0,
             None => return Err(unexpected),
         };
         // Only the first batch of a delivery may start before the subscription's position, and every batch must advance
         // the position.
-        if end <= self.position.0 || (skip > 0 && !is_first) {
+        if end <= self.position.0 || (records_to_skip > 0 && !is_first) {
             return Err(unexpected);
         }
         self.position = Offset(end);
-        let skip = u32::try_from(skip).expect("less than the batch's count, which is a u32");
-        Ok(DeliveredBatch { offset, position, skip, batch })
+        let records_to_skip =
+            u32::try_from(records_to_skip).expect("less than the batch's count, which is a u32");
+        Ok(DeliveredBatch { first_offset, position, records_to_skip, batch })
     }
 
     /// Handles invalid data from `broker` at the current position. Returns `Ok` the first time, so that the caller
@@ -211,7 +214,7 @@ impl Subscription {
         broker: BrokerId,
         error: DeliveryError,
     ) -> Result<(), SubscriptionFailure> {
-        if self.failed_at.replace(self.position) != Some(self.position) {
+        if self.invalid_data_offset.replace(self.position) != Some(self.position) {
             return Ok(());
         }
         Err(match error {
@@ -261,7 +264,7 @@ mod tests {
         let mut consumer = Subscription::new(Offset(12));
         let (batches, validity) = consumer.on_delivery(&delivery(&[(10, 5), (15, 1)]));
         assert_eq!(validity, Ok(()));
-        assert_eq!(batches.iter().map(|batch| batch.skip).collect::<Vec<_>>(), [2, 0]);
+        assert_eq!(batches.iter().map(|batch| batch.records_to_skip).collect::<Vec<_>>(), [2, 0]);
         assert_eq!(consumer.position(), Offset(16));
     }
 
@@ -290,7 +293,7 @@ mod tests {
     fn filter_allows_gaps_but_not_duplicates() {
         let filter = RecordFilter { producer: Some("p".into()), ..RecordFilter::default() };
         let mut consumer = Subscription::filtered(Offset(10), filter.clone());
-        assert_eq!(consumer.request(), SubscribeRequest::filtered(Offset(10), filter).into());
+        assert_eq!(consumer.resume_request(), SubscribeRequest::filtered(Offset(10), filter).into());
         let some = SubscriptionBatches { next: Offset(20), ..delivery(&[(11, 1), (14, 2)]) };
         let (batches, validity) = consumer.on_delivery(&some);
         assert_eq!((batches.len(), validity, consumer.position()), (2, Ok(()), Offset(20)));

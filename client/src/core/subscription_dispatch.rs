@@ -42,8 +42,10 @@ impl ClientCore {
         }
         let lane = RequestLane::Subscriptions;
         while let Some(key) = self.scheduler.first_ready(lane, 0).map(LocalSubscriptionId) {
-            if let Some(subscription) = self.subscriptions.get(&key).filter(|it| it.wants_stream(now)) {
-                if subscription.is_bulk() && self.routing.wait_for_follower(now, &mut self.transmits) {
+            if let Some(subscription) = self.subscriptions.get(&key).filter(|it| it.should_open_stream(now)) {
+                if subscription.may_start_with_bulk_data()
+                    && self.routing.wait_for_follower(now, &mut self.pending_io_actions)
+                {
                     return;
                 }
                 self.open_stream(now, key, routes.route(subscription));
@@ -63,8 +65,8 @@ impl ClientCore {
         }
         if let Some(subscription) = self.subscriptions.get_mut(&key) {
             subscription.on_stream_opened(id, broker, context.seen.unwrap_or_default().end);
-            let request = subscription.request();
-            self.transmits.push_back(IoAction::Subscribe { broker, id, context, request });
+            let request = subscription.resume_request();
+            self.pending_io_actions.push_back(IoAction::Subscribe { broker, id, context, request });
         }
     }
 
@@ -80,7 +82,7 @@ impl ClientCore {
                 self.reopen_stream(now, key);
             } else {
                 // The failure of a broker moves the streams of many clients at once, so they back off.
-                self.transmits.push_back(IoAction::Unsubscribe { broker, id });
+                self.pending_io_actions.push_back(IoAction::Unsubscribe { broker, id });
                 self.on_subscription_closed(now, key, id);
             }
         }
@@ -92,7 +94,7 @@ impl ClientCore {
         let Some((id, broker)) = subscription.stream() else { return };
         subscription.on_stream_closed(id);
         self.in_flight.remove(id);
-        self.transmits.push_back(IoAction::Unsubscribe { broker, id });
+        self.pending_io_actions.push_back(IoAction::Unsubscribe { broker, id });
         self.reschedule(now, key.0);
     }
 
@@ -107,7 +109,7 @@ impl ClientCore {
             return;
         }
         self.subscribe_deadline = MonotonicInstant::NEVER;
-        let starting = self.subscriptions.values().filter(|subscription| !subscription.is_accepted);
+        let starting = self.subscriptions.values().filter(|subscription| !subscription.is_stream_accepted);
         let mut attempts = starting.filter_map(|subscription| self.in_flight.get(subscription.stream()?.0));
         if let Some(attempt) = attempts.find(SentRequest::is_direct) {
             self.routing.avoid_follower(now, attempt.broker);

@@ -3,7 +3,7 @@
 use crate::protocol::{
     Compare, Epoch, IdempotencyKey, Op, ProducerId, Sequence, Token, TxnBranch, TxnRequest,
     batch::{BatchBuilder, BatchPushError, HEADER_BYTES, Record},
-    encoding::size_of,
+    encoding::encoded_size,
     limits::TRANSACTION_BATCHES_MAX,
     stored_batch::TOPIC_PREFIX_BYTES,
 };
@@ -41,13 +41,14 @@ impl BranchBuilder {
     }
 
     fn record_count(&self) -> usize {
-        self.batches.iter().map(BatchBuilder::count).sum()
+        self.batches.iter().map(BatchBuilder::record_count).sum()
     }
 
-    fn bytes(&self) -> usize {
-        let batches: usize = self.batches.iter().map(|batch| TOPIC_PREFIX_BYTES + batch.bytes()).sum();
+    fn estimated_bytes(&self) -> usize {
+        let batches: usize =
+            self.batches.iter().map(|batch| TOPIC_PREFIX_BYTES + batch.uncompressed_bytes()).sum();
         // The limit of a transaction allows for the prefix of one batch.
-        size_of(&self.ops) + batches.saturating_sub(TOPIC_PREFIX_BYTES).max(HEADER_BYTES)
+        encoded_size(&self.ops) + batches.saturating_sub(TOPIC_PREFIX_BYTES).max(HEADER_BYTES)
     }
 }
 
@@ -128,12 +129,13 @@ impl Transaction {
 
     /// Returns the approximate encoded size in bytes.
     #[must_use]
-    pub fn bytes(&self) -> usize {
-        size_of(&self.when) + self.then.bytes() + self.otherwise.bytes()
+    pub fn estimated_bytes(&self) -> usize {
+        encoded_size(&self.when) + self.then.estimated_bytes() + self.otherwise.estimated_bytes()
     }
 
     /// Builds the request, with sequence numbers starting at `first`.
     #[must_use]
+    #[doc(hidden)]
     pub fn into_request(self, producer: ProducerId, epoch: Epoch, first: Sequence) -> TxnRequest {
         let count = self.sequence_count();
         let end = first.plus(count.into());
@@ -141,7 +143,7 @@ impl Transaction {
             let mut next = Sequence(end.0 - branch.record_count() as u64);
             let seal = |batch: BatchBuilder| {
                 let first = next;
-                next = first.plus(batch.count() as u64);
+                next = first.plus(batch.record_count() as u64);
                 batch.seal(producer, epoch, first)
             };
             TxnBranch { ops: branch.ops, batches: branch.batches.into_iter().map(seal).collect() }
@@ -163,6 +165,7 @@ impl Transaction {
 
     /// Builds the request with an idempotency key instead of a producer. The transaction must not append records.
     #[must_use]
+    #[doc(hidden)]
     pub fn into_idempotent_request(self, once: IdempotencyKey) -> TxnRequest {
         debug_assert_eq!(self.sequence_count(), 1, "records need a producer");
         TxnRequest { idempotency_key: Some(once), ..self.into_request(ProducerId(0), Epoch(0), Sequence(0)) }

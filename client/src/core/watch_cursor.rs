@@ -15,19 +15,19 @@ pub(super) struct WatchCursor {
     /// The first revision that is not completely delivered. `None` until it is known.
     next_revision: Option<Revision>,
     /// Number of changes of revision `next_revision` that were already delivered.
-    delivered: usize,
+    delivered_in_revision: usize,
     /// Number of already delivered changes that the new stream will repeat, and that must be skipped.
-    to_skip: usize,
+    changes_to_skip: usize,
 }
 
 impl WatchCursor {
     pub(super) fn new(watch: WatchQuery) -> Self {
-        Self { next_revision: watch.from, watch, delivered: 0, to_skip: 0 }
+        Self { next_revision: watch.from, watch, delivered_in_revision: 0, changes_to_skip: 0 }
     }
 
     /// Returns the request that resumes the watch on a new stream.
-    pub(super) fn request(&mut self) -> WatchQuery {
-        self.to_skip = self.delivered;
+    pub(super) fn resume_request(&mut self) -> WatchQuery {
+        self.changes_to_skip = self.delivered_in_revision;
         WatchQuery { from: self.next_revision, snapshot: self.watch.snapshot, ..self.watch.clone() }
     }
 
@@ -37,7 +37,7 @@ impl WatchCursor {
     }
 
     /// Returns whether all watched keys are sequor's own, which start with a zero byte.
-    pub(super) fn is_of_reserved_keys(&self) -> bool {
+    pub(super) fn watches_only_reserved_keys(&self) -> bool {
         self.watch.keys.intersection(&KeyRange::prefix("\0")).as_ref() == Some(&self.watch.keys)
     }
 
@@ -50,31 +50,33 @@ impl WatchCursor {
 
     /// Removes the changes that were already delivered, and advances the position. Returns `None` if the changes are
     /// out of order.
-    pub(super) fn accept(&mut self, mut changes: WatchBatch) -> Option<WatchBatch> {
+    pub(super) fn deduplicate_and_advance(&mut self, mut changes: WatchBatch) -> Option<WatchBatch> {
         if changes.starts_snapshot {
             self.watch.snapshot = true;
-            (self.next_revision, self.delivered, self.to_skip) = (None, 0, 0);
+            (self.next_revision, self.delivered_in_revision, self.changes_to_skip) = (None, 0, 0);
         }
         if !self.watch.snapshot {
             let next = self.next_revision?;
-            let again = changes.items.iter().take(self.to_skip);
+            let again = changes.items.iter().take(self.changes_to_skip);
             let repeated = again.take_while(|changed| changed.current.modified == next).count();
             changes.items.drain(..repeated);
-            self.to_skip -= repeated;
+            self.changes_to_skip -= repeated;
             for changed in &changes.items {
                 let modified = changed.current.modified;
                 let next = self.next_revision.get_or_insert(modified);
                 if modified < *next {
                     return None;
                 }
-                self.delivered = if modified > *next { 1 } else { self.delivered + 1 };
+                self.delivered_in_revision =
+                    if modified > *next { 1 } else { self.delivered_in_revision + 1 };
                 *next = modified;
             }
         }
         if let Some(until) = changes.until {
             self.watch.snapshot = false;
             if self.next_revision.is_none_or(|next| next <= until) {
-                (self.next_revision, self.delivered, self.to_skip) = (Some(until.plus(1)), 0, 0);
+                (self.next_revision, self.delivered_in_revision, self.changes_to_skip) =
+                    (Some(until.plus(1)), 0, 0);
             }
         }
         Some(changes)
@@ -88,7 +90,7 @@ mod tests {
     use super::*;
     use crate::protocol::{KeyChange, KeyRange, KeyValue};
 
-    fn changed(key: &'static str, revision: u64) -> KeyChange {
+    fn key_change(key: &'static str, revision: u64) -> KeyChange {
         let revision = Revision(revision);
         let key = Bytes::from(key);
         KeyChange {
@@ -110,28 +112,32 @@ mod tests {
         items: &[(&'static str, u64)],
         until: Option<u64>,
     ) -> Option<Vec<String>> {
-        let items = items.iter().map(|(key, revision)| changed(key, *revision)).collect();
-        let changes = cursor.accept(WatchBatch { starts_snapshot, items, until: until.map(Revision) })?;
+        let items = items.iter().map(|(key, revision)| key_change(key, *revision)).collect();
+        let changes = cursor.deduplicate_and_advance(WatchBatch {
+            starts_snapshot,
+            items,
+            until: until.map(Revision),
+        })?;
         Some(changes.items.iter().map(|item| String::from_utf8(item.current.key.to_vec()).unwrap()).collect())
     }
 
     #[test]
     fn watch_resumes_within_a_revision() {
         let mut cursor = WatchCursor::new(WatchQuery::new(KeyRange::all()));
-        assert_eq!(cursor.request().from, None);
+        assert_eq!(cursor.resume_request().from, None);
         cursor.on_started(WatchResponse { revision: Revision(4), oldest: Revision(1) });
         assert_eq!(
             deliver(&mut cursor, false, &[("a", 5), ("b", 7), ("c", 7)], Some(6)).unwrap(),
             ["a", "b", "c"]
         );
         // The stream breaks, and the next one starts at that revision.
-        assert_eq!(cursor.request().from, Some(Revision(7)));
+        assert_eq!(cursor.resume_request().from, Some(Revision(7)));
         assert_eq!(deliver(&mut cursor, false, &[("b", 7)], Some(6)).unwrap(), [""; 0]);
         assert_eq!(
             deliver(&mut cursor, false, &[("c", 7), ("d", 7), ("e", 8)], Some(8)).unwrap(),
             ["d", "e"]
         );
-        assert_eq!(cursor.request().from, Some(Revision(9)));
+        assert_eq!(cursor.resume_request().from, Some(Revision(9)));
         assert_eq!(
             deliver(&mut cursor, false, &[("a", 8)], Some(8)),
             None,
@@ -142,14 +148,14 @@ mod tests {
     #[test]
     fn interrupted_snapshot_restarts() {
         let mut cursor = WatchCursor::new(WatchQuery::new(KeyRange::all()).with_snapshot());
-        assert!(cursor.request().snapshot);
+        assert!(cursor.resume_request().snapshot);
         assert_eq!(deliver(&mut cursor, true, &[("a", 5), ("b", 3)], None).unwrap(), ["a", "b"]);
-        assert!(cursor.request().snapshot);
+        assert!(cursor.resume_request().snapshot);
         assert_eq!(deliver(&mut cursor, true, &[("a", 5), ("b", 3)], Some(5)).unwrap(), ["a", "b"]);
-        let request = cursor.request();
+        let request = cursor.resume_request();
         assert_eq!((request.snapshot, request.from), (false, Some(Revision(6))));
         // The undelivered changes were compacted, so the broker starts a snapshot.
         assert_eq!(deliver(&mut cursor, true, &[("b", 9)], Some(9)).unwrap(), ["b"]);
-        assert_eq!(cursor.request().from, Some(Revision(10)));
+        assert_eq!(cursor.resume_request().from, Some(Revision(10)));
     }
 }

@@ -14,7 +14,7 @@ const PART_HEADER_BYTES: usize = 12;
 pub fn backup(data: &[u8]) {
     check_round_trip(data);
     let mut sealed = data.to_vec();
-    seal(&mut sealed);
+    fix_lengths_and_checksums(&mut sealed);
     check_round_trip(&sealed);
 }
 
@@ -41,7 +41,7 @@ fn check_round_trip(data: &[u8]) {
 }
 
 /// Fixes up a file so that its last part ends with the file and all checksums are valid.
-fn seal(file: &mut [u8]) {
+fn fix_lengths_and_checksums(file: &mut [u8]) {
     if file.len() < HEADER_BYTES {
         return;
     }

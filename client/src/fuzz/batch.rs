@@ -15,12 +15,12 @@ const LENGTH_OFFSET: usize = 8;
 pub fn batch(data: &[u8]) {
     check_batch(data);
     let mut sealed = data.to_vec();
-    seal(&mut sealed);
+    fix_length_and_checksum(&mut sealed);
     check_batch(&sealed);
 }
 
 /// Overwrites the batch's length and checksum with valid values.
-pub fn seal(batch: &mut [u8]) {
+pub fn fix_length_and_checksum(batch: &mut [u8]) {
     if batch.len() < HEADER_BYTES {
         return;
     }
@@ -69,12 +69,15 @@ fn check_record_encoding(batch: &Batch) {
     Batch::parse(batch.bytes().clone()).expect("a decompressed batch is valid");
     let checked = batch.check_records();
     let records: Result<Vec<Record>, _> = batch.records().collect();
-    let contents: Result<Vec<&[u8]>, _> = batch.contents().collect();
+    let contents: Result<Vec<&[u8]>, _> = batch.encoded_records().collect();
     assert_eq!(records.as_ref().err(), checked.as_ref().err(), "records() and check_records() agree");
     let _either = batch.verify_digest();
     let Ok(records) = records else { return };
     let contents = contents.expect("the records could be read");
-    assert_eq!((records.len(), contents.len()), (batch.count() as usize, batch.count() as usize));
+    assert_eq!(
+        (records.len(), contents.len()),
+        (batch.record_count() as usize, batch.record_count() as usize)
+    );
     assert_eq!(contents.concat(), batch.records_bytes());
 
     let mut builder = BatchBuilder::new();

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::frames::{decode, seal};
+use super::frames::{decode, fix_lengths_and_checksums};
 use crate::{
     core::{
         ClientCore, ClientCoreEvent, Config, IoAction, LocalProducerId, MonotonicInstant, ProducerOptions,
@@ -38,7 +38,7 @@ struct SessionHarness {
     now: MonotonicInstant,
     producers: Vec<LocalProducerId>,
     /// The requests sent so far: the broker, the request ID and, for an open request, the instance.
-    sent: Vec<(BrokerId, RequestId, Option<Instance>)>,
+    sent_requests: Vec<(BrokerId, RequestId, Option<Instance>)>,
     pending_connects: Vec<BrokerId>,
 }
 
@@ -51,7 +51,7 @@ pub fn session(data: &[u8]) {
         core: ClientCore::new(Config::new(CLUSTER, members), 1, now),
         now,
         producers: Vec::new(),
-        sent: Vec::new(),
+        sent_requests: Vec::new(),
         pending_connects: Vec::new(),
     };
     let deadline = now.after(REQUEST_TIMEOUT);
@@ -62,12 +62,12 @@ pub fn session(data: &[u8]) {
         ProducerOptions::default(),
         deadline,
     ));
-    harness.drain();
+    harness.drain_core_output();
     let mut rest = data;
     for _ in 0..OPS_MAX {
         let Some((&op, after)) = rest.split_first() else { break };
         rest = harness.step(op, after);
-        harness.drain();
+        harness.drain_core_output();
     }
 }
 
@@ -86,7 +86,7 @@ impl SessionHarness {
             1 => {
                 self.now = self.now.after(Duration::from_millis(1 << (arg % 14)));
                 self.core.handle_timeout(self.now);
-                self.drain();
+                self.drain_core_output();
                 assert!(self.core.next_timeout() > self.now, "the next timeout is in the past");
             }
             2 => {
@@ -106,7 +106,7 @@ impl SessionHarness {
             }
             5 => self.core.handle_disconnected(self.now, BrokerId(u64::from(arg % 3))),
             6 => {
-                if let Some((broker, id, _)) = self.recent(arg) {
+                if let Some((broker, id, _)) = self.pick_recent_request(arg) {
                     self.core.handle_stream_closed(self.now, broker, id);
                 }
             }
@@ -131,8 +131,8 @@ impl SessionHarness {
         };
     }
 
-    fn recent(&self, arg: u8) -> Option<(BrokerId, RequestId, Option<Instance>)> {
-        self.sent.iter().rev().nth(usize::from(arg)).copied()
+    fn pick_recent_request(&self, arg: u8) -> Option<(BrokerId, RequestId, Option<Instance>)> {
+        self.sent_requests.iter().rev().nth(usize::from(arg)).copied()
     }
 
     /// Delivers the next response in the input to a recent request.
@@ -140,11 +140,11 @@ impl SessionHarness {
         let Some((length, rest)) = rest.split_first_chunk::<2>() else { return &[] };
         let (frame, rest) = rest.split_at(usize::from(u16::from_le_bytes(*length)).min(rest.len()));
         let mut frame = frame.to_vec();
-        seal(&mut frame);
+        fix_lengths_and_checksums(&mut frame);
         let (frames, _) = decode(&[Bytes::from(frame)]);
-        let Some((broker, id, instance)) = self.recent(arg) else { return rest };
+        let Some((broker, id, instance)) = self.pick_recent_request(arg) else { return rest };
         for frame in frames {
-            let Ok((_, mut response)) = frame.response() else { continue };
+            let Ok((_, mut response)) = frame.into_response() else { continue };
             if let (Response::OpenProducer(producer) | Response::OpenSession(producer), Some(instance)) =
                 (&mut response, instance)
             {
@@ -156,21 +156,21 @@ impl SessionHarness {
     }
 
     /// Drains the client core's I/O actions and events.
-    fn drain(&mut self) {
+    fn drain_core_output(&mut self) {
         for work in 0.. {
             assert!(work < WORK_MAX, "the client produces transmits without end");
             match self.core.poll_transmit() {
                 None => break,
                 Some(IoAction::Connect { broker, .. }) => self.pending_connects.push(broker),
                 Some(IoAction::Disconnect { .. } | IoAction::Unsubscribe { .. }) => {}
-                Some(IoAction::Subscribe { broker, id, .. }) => self.sent.push((broker, id, None)),
+                Some(IoAction::Subscribe { broker, id, .. }) => self.sent_requests.push((broker, id, None)),
                 Some(IoAction::Request { broker, id, request, .. }) => {
                     let instance = match request {
                         Request::OpenProducer(open) => Some(open.instance),
                         Request::OpenSession(open) => Some(open.instance),
                         _ => None,
                     };
-                    self.sent.push((broker, id, instance));
+                    self.sent_requests.push((broker, id, instance));
                 }
             }
         }
@@ -181,7 +181,7 @@ impl SessionHarness {
                 Some(ClientCoreEvent::Records { batches, .. }) => {
                     for delivered in batches {
                         assert!(
-                            delivered.skip < delivered.batch.count()
+                            delivered.records_to_skip < delivered.batch.record_count()
                                 && delivered.batch.check_records().is_ok()
                         );
                     }

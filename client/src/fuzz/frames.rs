@@ -21,12 +21,12 @@ const CRC_OFFSET: usize = 18;
 pub fn frames(data: &[u8]) {
     check_stream(data);
     let mut sealed = data.to_vec();
-    seal(&mut sealed);
+    fix_lengths_and_checksums(&mut sealed);
     check_stream(&sealed);
 }
 
 /// Fixes up a stream so that its last frame ends with the stream and all checksums are valid.
-pub(super) fn seal(stream: &mut [u8]) {
+pub(super) fn fix_lengths_and_checksums(stream: &mut [u8]) {
     let mut rest = stream;
     while rest.len() >= HEADER_BYTES {
         let counted = HEADER_BYTES - LENGTH_BYTES;
@@ -102,32 +102,32 @@ fn split_into_chunks(stream: &[u8]) -> Vec<Bytes> {
 fn check_frame(frame: &RawFrame, bytes: &[u8]) {
     let body_end = HEADER_BYTES + frame.body.len();
     assert_eq!((&bytes[HEADER_BYTES..body_end], &bytes[body_end..]), (&frame.body[..], &frame.payload[..]));
-    match frame.clone().request() {
+    match frame.clone().into_request() {
         Ok((id, context, request)) => {
             let written = encode_request(id, &context, &request).expect("a decoded request can be encoded");
-            assert_eq!(check_canonical(written, bytes).request(), Ok((id, context, request)));
+            assert_eq!(check_canonical(written, bytes).into_request(), Ok((id, context, request)));
         }
         Err((id, rejection)) => check_rejection(id, rejection),
     }
-    if let Ok((id, response)) = frame.clone().response() {
+    if let Ok((id, response)) = frame.clone().into_response() {
         let written = encode_response(id, &response).expect("a decoded response can be encoded");
         match &response {
             Response::Rejected(rejection) => assert!(!rejection.to_string().is_empty()),
             Response::Delivery(delivery) => check_delivery(delivery),
             _ => {}
         }
-        assert_eq!(check_canonical(written, bytes).response(), Ok((id, response)));
+        assert_eq!(check_canonical(written, bytes).into_response(), Ok((id, response)));
     }
-    match frame.clone().client_hello() {
+    match frame.clone().into_client_hello() {
         Ok(hello) => {
             let written = encode_client_hello(&hello).expect("a hello that was read fits a frame");
-            assert_eq!(reread(written).client_hello(), Ok(hello));
+            assert_eq!(decode_written_frame(written).into_client_hello(), Ok(hello));
         }
         Err(rejection) => check_rejection(frame.id, rejection),
     }
-    if let Ok(hello) = frame.clone().server_hello() {
+    if let Ok(hello) = frame.clone().into_server_hello() {
         let written = encode_server_hello(&hello).expect("a hello that was read fits a frame");
-        assert_eq!(reread(written).server_hello(), Ok(hello));
+        assert_eq!(decode_written_frame(written).into_server_hello(), Ok(hello));
     }
 }
 
@@ -144,7 +144,7 @@ fn check_delivery(delivery: &SubscriptionBatches) {
 fn check_rejection(id: RequestId, rejection: Rejection) {
     let written =
         encode_response(id, &Response::Rejected(rejection.clone())).expect("a rejection fits a frame");
-    assert_eq!(reread(written).response(), Ok((id, Response::Rejected(rejection))));
+    assert_eq!(decode_written_frame(written).into_response(), Ok((id, Response::Rejected(rejection))));
 }
 
 /// Checks that `written`, the re-encoding of `bytes`, is identical to it or shorter (if `bytes` was overlong). Returns
@@ -155,10 +155,10 @@ fn check_canonical(written: Frame, bytes: &[u8]) -> RawFrame {
         again.len() < bytes.len() || again == bytes,
         "the canonical encoding is the shortest, and is unique"
     );
-    reread(written)
+    decode_written_frame(written)
 }
 
-fn reread(written: Frame) -> RawFrame {
+fn decode_written_frame(written: Frame) -> RawFrame {
     let bytes: Vec<u8> = written.into_chunks().flatten().collect();
     let (frames, end) = decode(&[bytes.into()]);
     let [frame] = <[RawFrame; 1]>::try_from(frames).expect("the encoded bytes are exactly one frame");

@@ -23,7 +23,7 @@ mod frames;
 use std::path::Path;
 
 pub use backup::{backup, backup_seed};
-pub use batch::{batch, seal as seal_batch};
+pub use batch::{batch, fix_length_and_checksum as seal_batch};
 pub use client_core::session;
 pub use frames::frames;
 

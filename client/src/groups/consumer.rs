@@ -29,7 +29,7 @@ use crate::{
     core::{NotAppliedError, Transaction},
     error::{AppendError, CallError, TailError},
     groups::{
-        dead_letter::{DeadLetter, delete_dead_letter_ops, delete_orphaned_overflow, first_retry},
+        dead_letter::{DeadLetter, delete_dead_letter_ops, delete_orphaned_overflow, first_pending_retry},
         error::ConsumerError,
         group::GroupExt as _,
         membership::Membership,
@@ -66,11 +66,11 @@ async fn resume_after_trim(
     read: Offset,
     seen: u64,
 ) -> Result<Tail, ConsumerError> {
-    let mut lag = client.lag(&group).await?;
+    let mut lag = client.groups().lag(&group).await?;
     let passed = lag.group.processed.earlier + lag.group.processed.later;
     (lag.records, lag.first_unprocessed) =
         ((lag.records + passed).saturating_sub(seen), lag.first_unprocessed.max(read));
-    match client.missed_records(std::slice::from_ref(&lag)).await?[0] {
+    match client.groups().missed_records(std::slice::from_ref(&lag)).await?[0] {
         0 => Ok(client.tail_filtered(lag.first, group.filter).await?),
         missed => Err(ConsumerError::trimmed(&lag, missed)),
     }
@@ -149,18 +149,18 @@ pub struct Consumer {
     /// The group as this member last read or wrote it.
     group: ConsumerGroupState,
     /// The offset from which the brokers count this group's records: see [`GroupLag::since`].
-    counted_from: Offset,
+    lag_counted_from: Offset,
     provenance: ProvenanceTracker,
     /// The records that wait for the end of their transaction, if this member takes whole transactions.
     transactions: Option<TransactionBuffer>,
     /// The offsets of the records that were returned to the caller but not yet committed.
-    uncommitted: VecDeque<Offset>,
+    uncommitted_offsets: VecDeque<Offset>,
     state: Option<Bytes>,
     /// The application state that the next commit writes.
-    next_state: Option<Bytes>,
+    uncommitted_state: Option<Bytes>,
     /// The dead letters being retried, in offset order. While this list is not empty, a commit marks these records as
     /// processed instead of records from the log.
-    retrying: Vec<TailRecord>,
+    retried_dead_letters: Vec<TailRecord>,
 }
 
 impl Consumer {
@@ -183,19 +183,23 @@ impl Consumer {
             tail_error: None,
             is_terminated: false,
             group: lag.group,
-            counted_from: lag.since,
+            lag_counted_from: lag.since,
             provenance: ProvenanceTracker::default(),
             transactions: takes_whole_transactions.then(TransactionBuffer::default),
-            uncommitted: VecDeque::new(),
+            uncommitted_offsets: VecDeque::new(),
             state,
-            next_state: None,
-            retrying: Vec::new(),
+            uncommitted_state: None,
+            retried_dead_letters: Vec::new(),
         };
         if consumer.group.last_error.is_some() && lag.records == 0 {
             // Committing a record normally clears the group's `last_error`. No record is left to commit, so clear it
             // here.
             consumer
-                .write(ConsumerGroupState { last_error: None, ..consumer.group.clone() }, Vec::new(), &[])
+                .write_group_if_unchanged(
+                    ConsumerGroupState { last_error: None, ..consumer.group.clone() },
+                    Vec::new(),
+                    &[],
+                )
                 .await?;
         }
         Ok(consumer)
@@ -264,7 +268,7 @@ impl Consumer {
         end: Offset,
     ) -> Poll<Result<Option<TailRecord>, ConsumerError>> {
         loop {
-            let is_idle = self.uncommitted.is_empty() && self.retrying.is_empty();
+            let is_idle = self.uncommitted_offsets.is_empty() && self.retried_dead_letters.is_empty();
             if !ready!(self.membership.poll_holds_lock(context)) || (is_idle && self.is_revoked()) {
                 let error = if self.client.is_closed() {
                     TailError::Closed.into()
@@ -281,7 +285,7 @@ impl Consumer {
                 continue;
             };
             let Some(record) = next? else { return Poll::Ready(Ok(None)) };
-            let groups = provenance_headers::groups(&record.headers);
+            let groups = provenance_headers::provenance_groups(&record.headers);
             if !groups.contains(self.group.base_name().as_bytes()) && record.offset >= self.group.position {
                 self.provenance.push(record.offset, groups);
                 match &mut self.transactions {
@@ -293,7 +297,7 @@ impl Consumer {
     }
 
     fn deliver(&mut self, record: TailRecord) -> TailRecord {
-        self.uncommitted.push_back(record.offset);
+        self.uncommitted_offsets.push_back(record.offset);
         record
     }
 
@@ -301,7 +305,7 @@ impl Consumer {
     /// takes [whole transactions](crate::ConsumerBuilder::whole_transactions) and one is still open after that record.
     #[must_use]
     pub fn can_commit_after(&self, offset: Offset) -> bool {
-        !self.retrying.is_empty()
+        !self.retried_dead_letters.is_empty()
             || self.transactions.as_ref().is_none_or(|buffer| buffer.is_boundary(offset))
     }
 
@@ -331,7 +335,7 @@ impl Consumer {
                 Err(error) if error.trimmed_before().is_some() => {
                     let seen = self.group.processed.earlier
                         + self.group.processed.later
-                        + self.uncommitted.len() as u64
+                        + self.uncommitted_offsets.len() as u64
                         + self.transactions.as_ref().map_or(0, TransactionBuffer::record_count) as u64;
                     let resume = resume_after_trim(
                         self.client.clone(),
@@ -353,16 +357,16 @@ impl Consumer {
         self.membership.is_revoked()
     }
 
-    /// Returns the next dead letter that is queued for retry ([`Client::retry_dead_letter`]), or `None` if there is
+    /// Returns the next dead letter that is queued for retry ([`DeadLetters::retry`](crate::DeadLetters::retry)), or `None` if there is
     /// none. Until all records returned by this method are committed, commits apply only to them.
     ///
     /// # Errors
     ///
     /// Returns [`ConsumerError::Kv`] if a request is rejected or times out, or if the dead letter cannot be decoded.
     pub async fn next_retry(&mut self) -> Result<Option<TailRecord>, ConsumerError> {
-        let from = self.retrying.last().map_or(Offset(0), |last| last.offset.plus(1));
-        let next = first_retry(self.membership.lock.kv(), &self.group.name, from).await?;
-        self.retrying.extend(next.clone());
+        let from = self.retried_dead_letters.last().map_or(Offset(0), |last| last.offset.plus(1));
+        let next = first_pending_retry(self.membership.lock.kv(), &self.group.name, from).await?;
+        self.retried_dead_letters.extend(next.clone());
         Ok(next)
     }
 
@@ -372,7 +376,7 @@ impl Consumer {
     ///
     /// Returns [`ConsumerError::Kv`] if a request is rejected or times out, or if the dead letter cannot be decoded.
     pub async fn has_retry(&self) -> Result<bool, ConsumerError> {
-        Ok(first_retry(self.membership.lock.kv(), &self.group.name, Offset(0)).await?.is_some())
+        Ok(first_pending_retry(self.membership.lock.kv(), &self.group.name, Offset(0)).await?.is_some())
     }
 
     /// Returns the group as this member last read or wrote it: its name, its position and the failure count of its
@@ -392,13 +396,13 @@ impl Consumer {
     /// [`Consumer::set_state`]. Returns `None` if no state was ever set.
     #[must_use]
     pub fn state(&self) -> Option<&Bytes> {
-        self.next_state.as_ref().or(self.state.as_ref())
+        self.uncommitted_state.as_ref().or(self.state.as_ref())
     }
 
     /// Sets the application state. The next commit writes it in the same transaction as the results and the position.
     /// If that commit is too large, the state reverts to its previous value.
     pub fn set_state(&mut self, state: impl Into<Bytes>) {
-        self.next_state = Some(state.into());
+        self.uncommitted_state = Some(state.into());
     }
 
     /// Commits a record or a batch as processed: `commit(&record)` or `commit(&batch)`. The next member continues after
@@ -444,10 +448,10 @@ impl Consumer {
             return self.write_commit([(self.group.position, results)], false).await;
         };
         for (index, record) in processed.as_ref().iter().enumerate() {
-            self.check_is_next(record.offset, index)?;
+            self.check_is_next_to_commit(record.offset, index)?;
         }
         self.check_can_commit_after(last)?;
-        self.write_commit([(last.plus(1), results)], !self.retrying.is_empty()).await
+        self.write_commit([(last.plus(1), results)], !self.retried_dead_letters.is_empty()).await
     }
 
     /// Applies several commits in one transaction, for a program that has only the offsets of its records. Each pair
@@ -462,13 +466,13 @@ impl Consumer {
     ) -> Result<(), ConsumerError> {
         let (mut ranges, mut acked, mut last) = (Vec::new(), 0, None);
         for (offsets, results) in processed {
-            self.check_is_next(*offsets.start(), acked)?;
+            self.check_is_next_to_commit(*offsets.start(), acked)?;
             acked = self.uncommitted_index(*offsets.end(), acked)? + 1;
             ranges.push((offsets.end().plus(1), results));
             last = Some(*offsets.end());
         }
         last.map_or(Ok(()), |last| self.check_can_commit_after(last))?;
-        self.write_commit(ranges, !self.retrying.is_empty()).await
+        self.write_commit(ranges, !self.retried_dead_letters.is_empty()).await
     }
 
     /// Moves the group's position past the records before `end` that this member has read and skipped, so that the next
@@ -480,29 +484,31 @@ impl Consumer {
     /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
     pub async fn commit_skipped(&mut self, end: Offset) -> Result<bool, ConsumerError> {
         let held = self.transactions.as_ref().and_then(TransactionBuffer::first_offset);
-        let end = end.min(self.uncommitted.front().copied().or(held).unwrap_or(self.tail.position()));
+        let end = end.min(self.uncommitted_offsets.front().copied().or(held).unwrap_or(self.tail.position()));
         let has_moved = end > self.group.position;
         if has_moved {
-            self.write(self.advanced_to(end), Vec::new(), &[]).await?;
+            self.write_group_if_unchanged(self.group_advanced_to(end), Vec::new(), &[]).await?;
         }
         Ok(has_moved)
     }
 
     /// Checks that a record is the next one to commit, after `acked` others in the same transaction.
-    fn check_is_next(&self, offset: Offset, acked: usize) -> Result<(), ConsumerError> {
+    fn check_is_next_to_commit(&self, offset: Offset, acked: usize) -> Result<(), ConsumerError> {
         if self.uncommitted_index(offset, acked)? == acked {
             return Ok(());
         }
         Err(ConsumerError::Skipped(
-            self.retrying.get(acked).map_or_else(|| self.uncommitted[acked], |next| next.offset),
+            self.retried_dead_letters
+                .get(acked)
+                .map_or_else(|| self.uncommitted_offsets[acked], |next| next.offset),
         ))
     }
 
     /// Returns the index of a record among those that await a commit. The first `acked` of them count as committed.
     fn uncommitted_index(&self, offset: Offset, acked: usize) -> Result<usize, ConsumerError> {
-        let index = match self.retrying.is_empty() {
-            true => self.uncommitted.binary_search(&offset),
-            false => self.retrying.binary_search_by_key(&offset, |retried| retried.offset),
+        let index = match self.retried_dead_letters.is_empty() {
+            true => self.uncommitted_offsets.binary_search(&offset),
+            false => self.retried_dead_letters.binary_search_by_key(&offset, |retried| retried.offset),
         };
         match index {
             Ok(index) if index >= acked => Ok(index),
@@ -521,24 +527,28 @@ impl Consumer {
         let (mut position, mut all, mut retried) = (self.group.position, Vec::new(), 0);
         for (end, results) in ranges {
             let mut groups = if is_retry {
-                let these = self.retrying[retried..].iter().take_while(|record| record.offset < end);
-                let each: Vec<_> = these.map(|record| provenance_headers::groups(&record.headers)).collect();
+                let these =
+                    self.retried_dead_letters[retried..].iter().take_while(|record| record.offset < end);
+                let each: Vec<_> =
+                    these.map(|record| provenance_headers::provenance_groups(&record.headers)).collect();
                 retried += each.len();
                 each.into_iter().reduce(|common, groups| &common & &groups).unwrap_or_default()
             } else {
-                self.provenance.common(std::mem::replace(&mut position, end), end)
+                self.provenance.common_groups(std::mem::replace(&mut position, end), end)
             };
             groups.insert(self.group.base_name().to_owned().into());
-            all.extend(results.into_iter().map(|result| provenance_headers::with_groups(result, &groups)));
+            all.extend(
+                results.into_iter().map(|result| provenance_headers::with_provenance(result, &groups)),
+            );
         }
         let delete_ops = |record: &TailRecord| delete_dead_letter_ops(&self.group.name, record.offset);
-        let mut ops: Vec<_> = self.retrying[..retried].iter().flat_map(delete_ops).collect();
+        let mut ops: Vec<_> = self.retried_dead_letters[..retried].iter().flat_map(delete_ops).collect();
         ops.extend(
-            self.next_state
+            self.uncommitted_state
                 .clone()
                 .map(|state| Op::put(self.group.state_key(), ApplicationState(state).encode())),
         );
-        let mut group = self.advanced_to(position);
+        let mut group = self.group_advanced_to(position);
         if retried > 0 {
             group.consecutive_dead_letters = 0;
         }
@@ -547,20 +557,20 @@ impl Consumer {
             // that it would have left.
             ops.push(delete_orphaned_overflow(&group.name, self.group.position));
         }
-        let written = self.write(group, ops, &all).await;
+        let written = self.write_group_if_unchanged(group, ops, &all).await;
         // A repeated commit needs the same state, but a smaller commit must not write it.
         if matches!(written, Err(ConsumerError::TooLarge { .. } | ConsumerError::Record(_))) {
-            self.next_state = None;
+            self.uncommitted_state = None;
         }
         written?;
-        self.retrying.drain(..retried);
-        self.state = self.next_state.take().or(self.state.take());
+        self.retried_dead_letters.drain(..retried);
+        self.state = self.uncommitted_state.take().or(self.state.take());
         Ok(())
     }
 
     /// Writes `group`, applies `ops` and appends `records` in one transaction, provided that the stored group is
     /// unchanged.
-    async fn write(
+    async fn write_group_if_unchanged(
         &mut self,
         group: ConsumerGroupState,
         ops: Vec<Op>,
@@ -579,9 +589,9 @@ impl Consumer {
             .transaction()
             .when(self.group.unchanged())
             .then(Op::put(group.key(), group.encode()));
-        let base_bytes = write.bytes();
+        let base_bytes = write.estimated_bytes();
         let mut write = ops.into_iter().fold(write, Transaction::then);
-        let ops_bytes = write.bytes() - base_bytes;
+        let ops_bytes = write.estimated_bytes() - base_bytes;
         let results = records.iter().map(|record| {
             record.key.as_ref().map_or(0, Bytes::len) + record.value.as_ref().map_or(0, Bytes::len)
         });
@@ -601,7 +611,7 @@ impl Consumer {
                 Err(_) => return Err(too_large),
             };
         }
-        if write.bytes() > COMMIT_BYTES_MAX {
+        if write.estimated_bytes() > COMMIT_BYTES_MAX {
             return Err(too_large);
         }
         match self.producer.transact(write).await {
@@ -618,7 +628,8 @@ impl Consumer {
         }
         self.provenance.discard_before(group.position);
         self.transactions.iter_mut().for_each(|buffer| buffer.discard_before(group.position));
-        self.uncommitted.drain(..self.uncommitted.partition_point(|offset| *offset < group.position));
+        self.uncommitted_offsets
+            .drain(..self.uncommitted_offsets.partition_point(|offset| *offset < group.position));
         self.group = group;
         Ok(())
     }
@@ -626,10 +637,11 @@ impl Consumer {
     /// Returns the group as it will be once the records before `end` are committed. The position skips ahead to the
     /// next uncommitted record that this member has received, so that a trim up to that record is not mistaken for
     /// missed records.
-    fn advanced_to(&self, end: Offset) -> ConsumerGroupState {
-        let done = self.uncommitted.partition_point(|offset| *offset < end);
-        let earlier = self.uncommitted.partition_point(|offset| *offset < end.min(self.counted_from));
-        let position = self.uncommitted.get(done).copied().unwrap_or(end).max(self.group.position);
+    fn group_advanced_to(&self, end: Offset) -> ConsumerGroupState {
+        let done = self.uncommitted_offsets.partition_point(|offset| *offset < end);
+        let earlier =
+            self.uncommitted_offsets.partition_point(|offset| *offset < end.min(self.lag_counted_from));
+        let position = self.uncommitted_offsets.get(done).copied().unwrap_or(end).max(self.group.position);
         let mut group = ConsumerGroupState { position, ..self.group.clone() };
         group.processed.earlier += earlier as u64;
         group.processed.later += (done - earlier) as u64;
@@ -651,8 +663,8 @@ impl Consumer {
     /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
     pub async fn report_fault(&mut self, fault: impl Into<String>) -> Result<(), ConsumerError> {
         let fault = Some(truncated(fault.into(), FAULT_BYTES_MAX));
-        self.write(
-            ConsumerGroupState { last_error: fault, ..self.advanced_to(self.group.position) },
+        self.write_group_if_unchanged(
+            ConsumerGroupState { last_error: fault, ..self.group_advanced_to(self.group.position) },
             Vec::new(),
             &[],
         )
@@ -668,14 +680,18 @@ impl Consumer {
     /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
     pub async fn record_failure(&mut self) -> Result<u32, ConsumerError> {
         let failures = self.group.failures.saturating_add(1);
-        self.write(ConsumerGroupState { failures, ..self.advanced_to(self.group.position) }, Vec::new(), &[])
-            .await?;
+        self.write_group_if_unchanged(
+            ConsumerGroupState { failures, ..self.group_advanced_to(self.group.position) },
+            Vec::new(),
+            &[],
+        )
+        .await?;
         Ok(failures)
     }
 
     /// Commits the first uncommitted record, which is at `offset`, and stores it as a dead letter with the given reason
     /// (truncated to 4 KiB), in one transaction. A record from [`Consumer::next_retry`] becomes a dead letter again.
-    /// [`Client::dead_letters`] lists the dead letters.
+    /// [`DeadLetters::list`](crate::DeadLetters::list) lists the dead letters.
     ///
     /// # Errors
     ///
@@ -689,26 +705,30 @@ impl Consumer {
         reason: impl Into<String>,
     ) -> Result<(), ConsumerError> {
         let (reason, at_ms) = (truncated(reason.into(), REASON_BYTES_MAX), self.client.wall_clock_ms());
-        let (record, group) = match self.retrying.iter().find(|retried| retried.offset == offset) {
+        let (record, group) = match self.retried_dead_letters.iter().find(|retried| retried.offset == offset)
+        {
             Some(retried) => (retried.clone(), self.group.clone()),
-            None if !self.retrying.is_empty() => return Err(ConsumerError::NotDelivered(offset)),
+            None if !self.retried_dead_letters.is_empty() => return Err(ConsumerError::NotDelivered(offset)),
             None => {
-                self.check_is_next(offset, 0)?;
+                self.check_is_next_to_commit(offset, 0)?;
                 self.check_can_commit_after(offset)?;
                 let source =
                     RecordFilter { topic: self.group.filter.topic.clone(), ..RecordFilter::default() };
                 let record = self.client.tail_filtered(offset, source).await?.recv().await?;
                 let consecutive_dead_letters = self.group.consecutive_dead_letters.saturating_add(1);
-                (record, ConsumerGroupState { consecutive_dead_letters, ..self.advanced_to(offset.plus(1)) })
+                (
+                    record,
+                    ConsumerGroupState { consecutive_dead_letters, ..self.group_advanced_to(offset.plus(1)) },
+                )
             }
         };
         let (overflow, ops) =
             DeadLetter { record, reason, at_ms, is_retry_pending: false }.into_ops(&self.group.name)?;
         if let Some(rest) = overflow {
-            self.write(self.group.clone(), vec![rest], &[]).await?;
+            self.write_group_if_unchanged(self.group.clone(), vec![rest], &[]).await?;
         }
-        self.write(group, ops.into(), &[]).await?;
-        self.retrying.retain(|retried| retried.offset != offset);
+        self.write_group_if_unchanged(group, ops.into(), &[]).await?;
+        self.retried_dead_letters.retain(|retried| retried.offset != offset);
         Ok(())
     }
 
@@ -719,15 +739,15 @@ impl Consumer {
     /// Returns [`ConsumerError::Tail`] if the client is closed or has reached its limit of open watches and tails.
     pub async fn rewind(&mut self) -> Result<(), ConsumerError> {
         self.tail = self.client.tail_filtered(self.group.position, self.group.filter.clone()).await?;
-        (self.provenance, self.next_state, self.retrying, self.resume_task) =
+        (self.provenance, self.uncommitted_state, self.retried_dead_letters, self.resume_task) =
             (ProvenanceTracker::default(), None, Vec::new(), None);
         (self.tail_error, self.is_terminated) = (None, false);
-        self.uncommitted.clear();
+        self.uncommitted_offsets.clear();
         self.transactions.iter_mut().for_each(|buffer| *buffer = TransactionBuffer::default());
         Ok(())
     }
 
-    /// Returns whether the stored group is unchanged since this member last read or wrote it. [`Client::seek`] may have
+    /// Returns whether the stored group is unchanged since this member last read or wrote it. [`Groups::seek`](crate::Groups::seek) may have
     /// moved its position.
     ///
     /// # Errors

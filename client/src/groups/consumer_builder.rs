@@ -161,7 +161,7 @@ impl ConsumerBuilder {
     {
         let mut existence = GroupExistence::Unknown;
         loop {
-            let consumer = Box::pin(self.join_as(existence)).await?;
+            let consumer = Box::pin(self.join_with_existence(existence)).await?;
             let error = match task(consumer).await {
                 Ok(value) => return Ok(value),
                 Err(error) => {
@@ -191,10 +191,10 @@ impl ConsumerBuilder {
     /// - [`ConsumerError::Lock`] if the group's lock cannot be acquired, for example because the TTL is invalid.
     /// - Any other variant if a broker rejects a request or the client is closed.
     pub async fn join(self) -> Result<Consumer, ConsumerError> {
-        self.join_as(GroupExistence::Unknown).await
+        self.join_with_existence(GroupExistence::Unknown).await
     }
 
-    async fn join_as(&self, known: GroupExistence) -> Result<Consumer, ConsumerError> {
+    async fn join_with_existence(&self, known: GroupExistence) -> Result<Consumer, ConsumerError> {
         if self.takes_whole_transactions && (self.filter.keys.is_some() || self.filter.topic.is_some()) {
             return Err(ConsumerError::PartialTransactions);
         }
@@ -211,13 +211,16 @@ impl ConsumerBuilder {
             self.warn_if_source_is_unknown().await;
         }
         loop {
-            let lock =
-                self.lock(&group)?.fence(FenceScope::Producer(group.producer_name())).acquire().await?;
+            let lock = self
+                .group_lock_builder(&group)?
+                .fence(FenceScope::Producer(group.producer_name()))
+                .acquire()
+                .await?;
             let joined = tokio::select! {
                 biased;
                 // The lock was lost while joining, so another member may have made progress. Start over.
                 () = lock.lost() => continue,
-                joined = self.clone().activate(lock, None, existence) => joined,
+                joined = self.clone().become_active_member(lock, None, existence) => joined,
             };
             match joined {
                 Err(error) if error.is_outage() => {}
@@ -229,12 +232,12 @@ impl ConsumerBuilder {
     /// A new group may start before its topic or producer, but a misspelled name would make it wait forever.
     async fn warn_if_source_is_unknown(&self) {
         if let Some(name) = &self.filter.topic
-            && let Ok(None) = self.client.topic(name).await
+            && let Ok(None) = self.client.topics().get(name).await
         {
             warn_visibly!("consumer group {} waits for topic {name}, which does not exist yet", self.group);
         }
-        if let Some(name) = self.filter.one_producer()
-            && let Ok(None) = self.client.lookup(name).await
+        if let Some(name) = self.filter.single_producer_name()
+            && let Ok(None) = self.client.producers().get(name).await
         {
             warn_visibly!(
                 "consumer group {} waits for producer {name}, which does not exist yet",
@@ -243,9 +246,12 @@ impl ConsumerBuilder {
         }
     }
 
-    /// Returns the builder for a group's lock, unless the group's name is too long for its producer.
-    pub(crate) fn lock(&self, group: &ConsumerGroupState) -> Result<LockBuilder, ConsumerError> {
-        if !is_valid_name(&group.producer_name()) {
+    /// Returns the builder for a group's lock, unless the group's name is invalid, or too long for its producer.
+    pub(crate) fn group_lock_builder(
+        &self,
+        group: &ConsumerGroupState,
+    ) -> Result<LockBuilder, ConsumerError> {
+        if group.name.is_empty() || !is_valid_name(&group.producer_name()) {
             return Err(ConsumerError::InvalidName);
         }
         Ok(self.client.lock(group.lock_name()).allow_reserved_name().ttl(self.ttl).value(self.value.clone()))
@@ -282,12 +288,12 @@ impl ConsumerBuilder {
     }
 
     /// Records that the group now has the layout that this member requested.
-    pub(crate) fn record_joined(&self, partitions: Option<NonZeroU32>) {
+    pub(crate) fn record_joined_layout(&self, partitions: Option<NonZeroU32>) {
         *self.seen_layout.lock().expect("mutex is not poisoned") = Some((self.filter.clone(), partitions));
     }
 
     /// Makes the holder of the group's lock its active member.
-    pub(crate) async fn activate(
+    pub(crate) async fn become_active_member(
         self,
         lock: Lock,
         revoked: Option<watch::Receiver<bool>>,
@@ -305,7 +311,7 @@ impl ConsumerBuilder {
         if existing.is_none() && existence != GroupExistence::Unknown {
             // The group was deleted or repartitioned. Acquiring the lock recreated the fence on the group's producer,
             // so remove that fence again.
-            client.remove_fence(FenceScope::Producer(new.producer_name())).await?;
+            client.fences().remove(FenceScope::Producer(new.producer_name())).await?;
             return Err(ConsumerError::Superseded);
         }
         let producer = client.producer(new.producer_name()).open().await?;
@@ -327,10 +333,10 @@ impl ConsumerBuilder {
             Some(position) => {
                 set_position(&client, &lock, existing.as_ref(), (&new, position), is_new).await?
             }
-            None => client.lag(&new).await?,
+            None => client.groups().lag(&new).await?,
         };
-        self.record_joined(None);
-        let missed = client.missed_records(std::slice::from_ref(&lag)).await?[0];
+        self.record_joined_layout(None);
+        let missed = client.groups().missed_records(std::slice::from_ref(&lag)).await?[0];
         if missed > 0 && is_new {
             lag = set_position(&client, &lock, Some(&lag.group), (&new, lag.first), is_new).await?;
         } else if missed > 0 {
@@ -359,8 +365,9 @@ async fn set_position(
     if lock.kv().transact(txn).await?.failed_compare.is_some() {
         return Err(ConsumerError::Superseded);
     }
-    let mut lag = [client.lag(group).await?];
+    let mut lag = [client.groups().lag(group).await?];
     client
+        .groups()
         .count_lags(&mut lag, if is_new { LagCountMode::NewGroup } else { LagCountMode::TimeLimited })
         .await?;
     let [lag] = lag;

@@ -38,16 +38,16 @@ pub struct DeadLetter {
     pub reason: String,
     /// When the record became a dead letter, in milliseconds since the Unix epoch.
     pub at_ms: i64,
-    /// Whether the record is queued for retry: see [`Client::retry_dead_letter`].
+    /// Whether the record is queued for retry: see [`DeadLetters::retry`].
     pub is_retry_pending: bool,
 }
 
 /// Returns the key of the given kind (one of [`DEAD_LETTER_KEY_KINDS`]) for the dead letter at `offset`.
-fn key(kind: KeyKind, group: &str, offset: Offset) -> Bytes {
+fn dead_letter_key(kind: KeyKind, group: &str, offset: Offset) -> Bytes {
     kind.subkey(group, format!("{:020}", offset.0))
 }
 
-fn offset(key: &[u8]) -> Option<Offset> {
+fn offset_from_key(key: &[u8]) -> Option<Offset> {
     std::str::from_utf8(key.get(key.len().checked_sub(20)?..)?).ok()?.parse().ok().map(Offset)
 }
 
@@ -55,10 +55,12 @@ impl DeadLetter {
     /// Reads the dead letter whose main key is `item`. Returns `None` if it was deleted in the meantime.
     async fn read(kv: &Kv, group: &str, item: &KeyValue) -> Result<Option<Self>, KvError> {
         let malformed = || KvError::from(DecodeError::malformed(&item.key));
-        let offset = offset(&item.key).ok_or_else(malformed)?;
+        let offset = offset_from_key(&item.key).ok_or_else(malformed)?;
         let mut stored = StoredDeadLetter::decode(item)?;
         if stored.has_overflow {
-            let Some(rest) = kv.get(key(DEAD_LETTER_OVERFLOW, group, offset)).await? else { return Ok(None) };
+            let Some(rest) = kv.get(dead_letter_key(DEAD_LETTER_OVERFLOW, group, offset)).await? else {
+                return Ok(None);
+            };
             stored.batch = [stored.batch, DeadLetterOverflow::decode(&rest)?.0].concat().into();
         }
         Self::from_stored(stored, offset).map(Some).ok_or_else(malformed)
@@ -96,16 +98,17 @@ impl DeadLetter {
             batch,
             has_overflow,
         };
-        let retry = Op::delete(KeyRange::One(key(DEAD_LETTER_RETRY, group, offset)));
-        let rest = has_overflow
-            .then(|| Op::put(key(DEAD_LETTER_OVERFLOW, group, offset), DeadLetterOverflow(rest).encode()));
-        Ok((rest, [Op::put(key(DEAD_LETTER, group, offset), stored.encode()), retry]))
+        let retry = Op::delete(KeyRange::One(dead_letter_key(DEAD_LETTER_RETRY, group, offset)));
+        let rest = has_overflow.then(|| {
+            Op::put(dead_letter_key(DEAD_LETTER_OVERFLOW, group, offset), DeadLetterOverflow(rest).encode())
+        });
+        Ok((rest, [Op::put(dead_letter_key(DEAD_LETTER, group, offset), stored.encode()), retry]))
     }
 }
 
 /// Returns the range of a group's keys of one kind, starting at `offset`.
 fn keys_from(kind: KeyKind, group: &str, offset: Offset) -> KeyRange {
-    KeyRange::between(key(kind, group, offset), kind.subkey(group, "~"))
+    KeyRange::between(dead_letter_key(kind, group, offset), kind.subkey(group, "~"))
 }
 
 /// Returns the ops that delete a group's dead letters from `offset` on.
@@ -121,16 +124,20 @@ pub(crate) fn delete_orphaned_overflow(group: &str, position: Offset) -> Op {
 
 /// Returns the ops that delete one dead letter.
 pub(crate) fn delete_dead_letter_ops(group: &str, offset: Offset) -> [Op; 3] {
-    DEAD_LETTER_KEY_KINDS.map(|kind| Op::delete(KeyRange::One(key(kind, group, offset))))
+    DEAD_LETTER_KEY_KINDS.map(|kind| Op::delete(KeyRange::One(dead_letter_key(kind, group, offset))))
 }
 
 /// Returns the first dead letter at or after `from` that is queued for retry.
-pub(crate) async fn first_retry(kv: &Kv, group: &str, from: Offset) -> Result<Option<TailRecord>, KvError> {
+pub(crate) async fn first_pending_retry(
+    kv: &Kv,
+    group: &str,
+    from: Offset,
+) -> Result<Option<TailRecord>, KvError> {
     loop {
         let first = RangeQuery::new(keys_from(DEAD_LETTER_RETRY, group, from)).limit(1);
         let Some(first) = kv.range(first).await?.page.items.pop() else { return Ok(None) };
-        let dead_letter = match offset(&first.key) {
-            Some(offset) => kv.get(key(DEAD_LETTER, group, offset)).await?,
+        let dead_letter = match offset_from_key(&first.key) {
+            Some(offset) => kv.get(dead_letter_key(DEAD_LETTER, group, offset)).await?,
             None => None,
         };
         if let Some(item) = &dead_letter
@@ -143,7 +150,21 @@ pub(crate) async fn first_retry(kv: &Kv, group: &str, from: Offset) -> Result<Op
     }
 }
 
+/// Manages the dead letters of consumer groups. Created by [`DeadLetters::list`].
+#[derive(Clone, Copy, Debug)]
+pub struct DeadLetters<'a> {
+    pub(crate) client: &'a Client,
+}
+
 impl Client {
+    /// Returns the handle that manages the dead letters of consumer groups.
+    #[must_use]
+    pub fn dead_letters(&self) -> DeadLetters<'_> {
+        DeadLetters { client: self }
+    }
+}
+
+impl DeadLetters<'_> {
     /// Returns one page of a group's dead letters, starting at the offset `from`. The result is empty after the last
     /// dead letter.
     ///
@@ -151,12 +172,12 @@ impl Client {
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
     /// [`KvError::Decode`] if a dead letter cannot be decoded.
-    pub async fn dead_letters(&self, group: &str, from: Offset) -> Result<Vec<DeadLetter>, KvError> {
-        let kv = self.kv();
+    pub async fn list(self, group: &str, from: Offset) -> Result<Vec<DeadLetter>, KvError> {
+        let kv = self.client.kv();
         let retried =
             kv.all(RangeQuery::new(keys_from(DEAD_LETTER_RETRY, group, from)).keys_only()).await?.page.items;
         let is_retried = |record: &TailRecord| {
-            let key = key(DEAD_LETTER_RETRY, group, record.offset);
+            let key = dead_letter_key(DEAD_LETTER_RETRY, group, record.offset);
             retried.binary_search_by(|item| item.key.cmp(&key)).is_ok()
         };
         let mut query = RangeQuery::new(keys_from(DEAD_LETTER, group, from));
@@ -184,11 +205,13 @@ impl Client {
     ///
     /// Returns a [`KvError`] if the write is rejected or times out, or if the client is closed. [`KvError::outcome`]
     /// reports whether the write may have been applied.
-    pub async fn retry_dead_letter(&self, group: &str, offset: Offset) -> Result<bool, KvError> {
-        let exists = KeyRange::One(key(DEAD_LETTER, group, offset));
+    pub async fn retry(self, group: &str, offset: Offset) -> Result<bool, KvError> {
+        let exists = KeyRange::One(dead_letter_key(DEAD_LETTER, group, offset));
         let exists = Compare::Version(exists, CompareOp::Greater, 0);
-        let retry = Transaction::new().when(exists).then(Op::put(key(DEAD_LETTER_RETRY, group, offset), ""));
-        Ok(self.kv().transact(retry).await?.failed_compare.is_none())
+        let retry = Transaction::new()
+            .when(exists)
+            .then(Op::put(dead_letter_key(DEAD_LETTER_RETRY, group, offset), ""));
+        Ok(self.client.kv().transact(retry).await?.failed_compare.is_none())
     }
 
     /// Deletes a dead letter. Returns `false` if the group has no dead letter at this offset.
@@ -197,13 +220,13 @@ impl Client {
     ///
     /// Returns a [`KvError`] if the write is rejected or times out, or if the client is closed. [`KvError::outcome`]
     /// reports whether the write may have been applied.
-    pub async fn delete_dead_letter(&self, group: &str, offset: Offset) -> Result<bool, KvError> {
-        let exists = KeyRange::One(key(DEAD_LETTER, group, offset));
+    pub async fn delete(self, group: &str, offset: Offset) -> Result<bool, KvError> {
+        let exists = KeyRange::One(dead_letter_key(DEAD_LETTER, group, offset));
         let exists = Compare::Version(exists, CompareOp::Greater, 0);
         let drop = delete_dead_letter_ops(group, offset)
             .into_iter()
             .fold(Transaction::new().when(exists), Transaction::then);
-        Ok(self.kv().transact(drop).await?.failed_compare.is_none())
+        Ok(self.client.kv().transact(drop).await?.failed_compare.is_none())
     }
 }
 

@@ -47,7 +47,7 @@ pub enum ConsumerError {
     #[error("the consumer group name {0} is taken by another group or one of its partitions")]
     NameTaken(String),
     /// Records were trimmed from the log before the group processed them.
-    /// [`Client::skip_trimmed`](crate::Client::skip_trimmed) lets the group continue.
+    /// [`Groups::skip_trimmed`](crate::Groups::skip_trimmed) lets the group continue.
     #[error(
         "records were trimmed before this group had processed them: {}{records} of the records from offset {} to {}",
         if *.is_counted { "" } else { "up to " }, .offsets.start, .offsets.end.0 - 1
@@ -63,7 +63,7 @@ pub enum ConsumerError {
         offsets: Range<Offset>,
     },
     /// The log was not trimmed, because these groups have not processed all of the records. The group that is furthest
-    /// behind comes first. [`Client::trim_with`](crate::Client::trim_with) keeps or deletes such records.
+    /// behind comes first. [`ClusterAdmin::trim_log_with`](crate::ClusterAdmin::trim_log_with) keeps or deletes such records.
     #[error("nothing was trimmed: {}", describe_unprocessed(.0))]
     Unprocessed(Vec<UnprocessedRecords>),
     /// The group name is empty or too long, or contains a control character.
@@ -193,7 +193,7 @@ impl ConsumerError {
         }
     }
 
-    /// Returns the error for a group that has [missed](crate::Client::missed_records) `records` records.
+    /// Returns the error for a group that has [missed](crate::Groups::missed_records) `records` records.
     pub(crate) fn trimmed(lag: &GroupLag, records: u64) -> Self {
         let group = lag.group.base_name().to_owned();
         Self::Trimmed { group, records, is_counted: lag.is_exact, offsets: lag.first_unprocessed..lag.first }

@@ -80,15 +80,29 @@ impl GroupExt for ConsumerGroupState {
     }
 }
 
+/// Manages consumer groups: their offsets and their lag. Created by [`Groups::list`].
+#[derive(Clone, Copy, Debug)]
+pub struct Groups<'a> {
+    pub(crate) client: &'a Client,
+}
+
 impl Client {
+    /// Returns the handle that manages consumer groups: their offsets and their lag.
+    #[must_use]
+    pub fn groups(&self) -> Groups<'_> {
+        Groups { client: self }
+    }
+}
+
+impl Groups<'_> {
     /// Returns all consumer groups, sorted by name. A partitioned group is represented by its partitions.
     ///
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
     /// [`KvError::Decode`] if a stored group cannot be decoded.
-    pub async fn groups(&self) -> Result<Vec<ConsumerGroupState>, KvError> {
-        self.groups_with_prefix("").await
+    pub async fn list(self) -> Result<Vec<ConsumerGroupState>, KvError> {
+        self.list_with_prefix("").await
     }
 
     /// Returns the partitions of a group, or the group itself if it is not partitioned. The result is empty if the
@@ -98,22 +112,22 @@ impl Client {
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
     /// [`KvError::Decode`] if a stored group cannot be decoded.
-    pub async fn partitions(&self, group: &str) -> Result<Vec<ConsumerGroupState>, KvError> {
-        let stored = self.kv().get(kinds::GROUP_OFFSET.key(group)).await?;
+    pub async fn partitions(self, group: &str) -> Result<Vec<ConsumerGroupState>, KvError> {
+        let stored = self.client.kv().get(kinds::GROUP_OFFSET.key(group)).await?;
         let stored = stored.as_ref().map(ConsumerGroupState::decode).transpose()?;
         if stored.as_ref().is_none_or(|stored| stored.partitions.is_none()) {
             return Ok(stored.into_iter().collect());
         }
-        let mut all = self.groups_with_prefix(&format!("{group}/")).await?;
+        let mut all = self.list_with_prefix(&format!("{group}/")).await?;
         all.retain(|stored| stored.base_name() == group);
         all.sort_by_key(|stored| stored.filter.partition.map(|partition| partition.number));
         Ok(all)
     }
 
     /// Returns the groups whose names start with a prefix. A partitioned group is represented by its partitions.
-    pub(crate) async fn groups_with_prefix(&self, prefix: &str) -> Result<Vec<ConsumerGroupState>, KvError> {
+    pub(crate) async fn list_with_prefix(self, prefix: &str) -> Result<Vec<ConsumerGroupState>, KvError> {
         let below = kinds::GROUP_OFFSET.names_with_prefix(prefix);
-        let all = self.kv().all(RangeQuery::new(below)).await?;
+        let all = self.client.kv().all(RangeQuery::new(below)).await?;
         let mut all = all.page.items.iter().map(ConsumerGroupState::decode).collect::<Result<Vec<_>, _>>()?;
         all.retain(|group| group.partitions.is_none());
         Ok(all)
@@ -128,7 +142,7 @@ impl Client {
     /// - [`TailError::TooManySubscriptions`] if the client has reached its limit of open watches and tails.
     /// - [`TailError::Closed`] if the client is closed.
     pub async fn first_unprocessed(
-        &self,
+        self,
         group: &ConsumerGroupState,
         log: &LogBounds,
     ) -> Result<Option<TailRecord>, TailError> {
@@ -136,9 +150,10 @@ impl Client {
         if from >= log.end {
             return Ok(None);
         }
-        let mut tail = self.tail_filtered(from, group.filter.clone()).await?;
+        let mut tail = self.client.tail_filtered(from, group.filter.clone()).await?;
         while let Some(record) = tail.next_before(log.end).await? {
-            if !provenance_headers::groups(&record.headers).contains(group.base_name().as_bytes()) {
+            if !provenance_headers::provenance_groups(&record.headers).contains(group.base_name().as_bytes())
+            {
                 return Ok(Some(record));
             }
         }
@@ -155,12 +170,12 @@ impl Client {
     ///   offset. The group was not moved.
     /// - [`ConsumerError::Call`] or [`ConsumerError::Kv`] if a request is rejected or times out, or if the stored group
     ///   cannot be decoded. After a timeout, the group may have been moved.
-    pub async fn seek(&self, group: &str, position: Offset) -> Result<bool, ConsumerError> {
+    pub async fn seek(self, group: &str, position: Offset) -> Result<bool, ConsumerError> {
         let all = self.partitions(group).await?;
         let Some(topic) = all.first().map(|group| group.filter.topic.clone()) else { return Ok(false) };
         // A position beyond the end would skip future records. A trimmed position would delete dead letters whose
         // records cannot be read again.
-        let LogBounds { first, end, .. } = self.bounds(topic.as_deref()).await?;
+        let LogBounds { first, end, .. } = self.client.bounds(topic.as_deref()).await?;
         if !(first..=end).contains(&position) {
             return Err(CallError::Rejected(Rejection::OffsetOutOfRange {
                 requested: position,
@@ -172,11 +187,11 @@ impl Client {
         }
         let mut seek = Transaction::new();
         for stored in &all {
-            let moved = stored.reset_to(position, self.wall_clock_ms());
+            let moved = stored.reset_to(position, self.client.wall_clock_ms());
             seek = seek.when(stored.exists()).then(Op::put(moved.key(), moved.encode()));
             seek = delete_dead_letters_from(&stored.name, position).into_iter().fold(seek, Transaction::then);
         }
-        if self.kv().transact(seek).await?.failed_compare.is_some() {
+        if self.client.kv().transact(seek).await?.failed_compare.is_some() {
             return Ok(false);
         }
         self.recount_lag(group).await;
@@ -193,16 +208,16 @@ impl Client {
     /// - [`ConsumerError::Superseded`] if the group's position changed in the meantime.
     /// - [`ConsumerError::Call`] or [`ConsumerError::Kv`] if a request is rejected or times out.
     /// - [`ConsumerError::Tail`] if the log cannot be read to count the missed records.
-    pub async fn skip_trimmed(&self, group: &str) -> Result<Vec<(GroupLag, u64)>, ConsumerError> {
+    pub async fn skip_trimmed(self, group: &str) -> Result<Vec<(GroupLag, u64)>, ConsumerError> {
         let lags = self.lags_of(group).await?;
         let missed = self.missed_records(&lags).await?;
         let moved: Vec<_> = lags.into_iter().zip(missed).filter(|(_, missed)| *missed > 0).collect();
         let mut skip = Transaction::new();
         for (GroupLag { group, first, .. }, _) in &moved {
-            let placed = group.reset_to(*first, self.wall_clock_ms());
+            let placed = group.reset_to(*first, self.client.wall_clock_ms());
             skip = skip.when(group.unchanged()).then(Op::put(group.key(), placed.encode()));
         }
-        if !moved.is_empty() && self.kv().transact(skip).await?.failed_compare.is_some() {
+        if !moved.is_empty() && self.client.kv().transact(skip).await?.failed_compare.is_some() {
             return Err(ConsumerError::Superseded);
         }
         self.recount_lag(group).await;
@@ -211,7 +226,7 @@ impl Client {
 
     /// Recomputes the lag of a group after its position was moved. If that fails, the new position still applies, and
     /// the reported lag is only an upper bound.
-    async fn recount_lag(&self, group: &str) {
+    async fn recount_lag(self, group: &str) {
         if let Ok(mut lags) = self.lags_of(group).await {
             let _uncounted = self.count_lags(&mut lags, LagCountMode::TimeLimited).await;
         }
@@ -225,7 +240,7 @@ impl Client {
     ///
     /// Returns [`LockError::Call`] with [`Rejection::ProducerInUse`] while another group still has to process results
     /// of this group. Returns [`LockError::Call`] or [`LockError::Kv`] if any other request is rejected or times out.
-    pub async fn delete_group(&self, group: &str) -> Result<bool, LockError> {
+    pub async fn delete(self, group: &str) -> Result<bool, LockError> {
         let stored = self.partitions(group).await?;
         if stored.iter().any(|stored| stored.name == group && stored.base_name() != group) {
             return Ok(false);
@@ -239,10 +254,13 @@ impl Client {
         for is_unfenced in [false, true] {
             for group in &all {
                 if is_unfenced {
-                    self.remove_fence(FenceScope::Producer(group.producer_name())).await?;
+                    self.client.fences().remove(FenceScope::Producer(group.producer_name())).await?;
                 }
-                let Some(producer) = self.lookup(&group.producer_name()).await? else { continue };
+                let Some(producer) = self.client.producers().get(&group.producer_name()).await? else {
+                    continue;
+                };
                 match self
+                    .client
                     .call(RetireRequest { producer: producer.id, epoch: producer.epoch, delete: true })
                     .await
                 {
@@ -252,7 +270,7 @@ impl Client {
             }
         }
         let delete = all.iter().flat_map(|group| group.delete_ops());
-        self.kv().transact(delete.fold(Transaction::new(), Transaction::then)).await?;
+        self.client.kv().transact(delete.fold(Transaction::new(), Transaction::then)).await?;
         Ok(!stored.is_empty())
     }
 }

@@ -13,8 +13,7 @@ use std::{collections::BTreeMap, ops::Range, time::Duration};
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    RangeQuery,
-    client::Client,
+    Groups, RangeQuery,
     core::Transaction,
     error::CallError,
     groups::{error::ConsumerError, group::GroupExt as _},
@@ -46,20 +45,20 @@ pub(crate) enum LagCountMode {
 /// The result of scanning a range of the log for a group's records.
 #[derive(Clone, Copy, Debug, Default)]
 struct ScanResult {
-    records: u64,
+    record_count: u64,
     first_offset: Option<Offset>,
     /// Whether the start of the range was trimmed. The other fields then cover only the remainder.
-    is_trimmed: bool,
+    is_start_trimmed: bool,
 }
 
-impl Client {
+impl Groups<'_> {
     /// Returns the lag of all consumer groups, sorted by name. A partitioned group is represented by its partitions.
     ///
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
     /// [`KvError::Decode`] if a stored group cannot be decoded.
-    pub async fn lags(&self) -> Result<Vec<GroupLag>, KvError> {
+    pub async fn lags(self) -> Result<Vec<GroupLag>, KvError> {
         self.lags_within(kinds::GROUP_OFFSET.all()).await
     }
 
@@ -69,7 +68,7 @@ impl Client {
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
     /// [`KvError::Decode`] if a stored group cannot be decoded.
-    pub async fn lags_of(&self, group: &str) -> Result<Vec<GroupLag>, KvError> {
+    pub async fn lags_of(self, group: &str) -> Result<Vec<GroupLag>, KvError> {
         let mut all = self.lags_within(KeyRange::One(kinds::GROUP_OFFSET.key(group))).await?;
         if all.is_empty() {
             all = self.lags_within(kinds::GROUP_OFFSET.names_with_prefix(&format!("{group}/"))).await?;
@@ -80,7 +79,7 @@ impl Client {
     }
 
     /// Returns the lag of one unpartitioned group or one partition. Fails with `Superseded` if it no longer exists.
-    pub(crate) async fn lag(&self, group: &ConsumerGroupState) -> Result<GroupLag, ConsumerError> {
+    pub(crate) async fn lag(self, group: &ConsumerGroupState) -> Result<GroupLag, ConsumerError> {
         self.list_tracked_groups(KeyRange::One(group.key())).await?.pop().ok_or(ConsumerError::Superseded)
     }
 
@@ -88,9 +87,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Fails like [`Client::lags`]. The client needs the permission to read only these keys.
-    pub async fn lags_within(&self, keys: KeyRange) -> Result<Vec<GroupLag>, KvError> {
-        let kv = self.kv();
+    /// Fails like [`Groups::lags`]. The client needs the permission to read only these keys.
+    pub async fn lags_within(self, keys: KeyRange) -> Result<Vec<GroupLag>, KvError> {
+        let kv = self.client.kv();
         let (stored, lags) =
             tokio::join!(kv.all(RangeQuery::new(keys.clone())), self.list_tracked_groups(keys));
 
@@ -101,10 +100,10 @@ impl Client {
         Ok(lags?)
     }
 
-    async fn list_tracked_groups(&self, mut keys: KeyRange) -> Result<Vec<GroupLag>, CallError> {
+    async fn list_tracked_groups(self, mut keys: KeyRange) -> Result<Vec<GroupLag>, CallError> {
         let mut all = Vec::new();
         loop {
-            let page = self.call(ListGroupsRequest { keys: keys.clone() }).await?;
+            let page = self.client.call(ListGroupsRequest { keys: keys.clone() }).await?;
             all.extend(page.lags);
             let Some(next) = page.next else { return Ok(all) };
             keys = keys.remaining_from(&next, false);
@@ -119,12 +118,12 @@ impl Client {
     /// - [`ConsumerError::Tail`] if the log cannot be read.
     /// - [`ConsumerError::Call`] if the scan makes no progress within the request timeout.
     /// - [`ConsumerError::Kv`] if the counts cannot be stored. `lags` is still updated.
-    pub async fn count_exact_lags(&self, lags: &mut [GroupLag]) -> Result<(), ConsumerError> {
+    pub async fn count_exact_lags(self, lags: &mut [GroupLag]) -> Result<(), ConsumerError> {
         self.count_lags(lags, LagCountMode::Full).await
     }
 
     pub(crate) async fn count_lags(
-        &self,
+        self,
         lags: &mut [GroupLag],
         mode: LagCountMode,
     ) -> Result<(), ConsumerError> {
@@ -134,21 +133,22 @@ impl Client {
         let ranges: Vec<_> = lags.iter().map(|lag| (&lag.group, lag.group.position..lag.since)).collect();
         let Some(found) = self.scan_groups(&ranges, mode).await? else { return Ok(()) };
         let mut counts = Vec::new();
-        for (lag, found) in lags.into_iter().zip(found).filter(|(_, found)| is_new || !found.is_trimmed) {
+        for (lag, found) in lags.into_iter().zip(found).filter(|(_, found)| is_new || !found.is_start_trimmed)
+        {
             let (records, open) =
-                (lag.group.processed.earlier + found.records, found.first_offset.unwrap_or(lag.since));
+                (lag.group.processed.earlier + found.record_count, found.first_offset.unwrap_or(lag.since));
             let backlog =
                 InitialBacklogCount { reset_revision: lag.reset_revision, records, first_unprocessed: open };
             let put = Op::put(kinds::GROUP_BACKLOG.key(&lag.group.name), backlog.encode());
             counts.push((lag.group.exists(), put));
             let later = lag.records - (lag.since.0 - lag.group.position.0);
-            (lag.records, lag.first_unprocessed, lag.is_exact) = (found.records + later, open, true);
+            (lag.records, lag.first_unprocessed, lag.is_exact) = (found.record_count + later, open, true);
         }
         for counts in counts.chunks(COUNTS_PER_TXN_MAX) {
             let with = |all: Transaction, (exists, put)| all.when(exists).then(put);
             // If one of these groups was deleted in the meantime, the transaction stores nothing, and a later call
             // recounts the others.
-            self.kv().transact(counts.iter().cloned().fold(Transaction::new(), with)).await?;
+            self.client.kv().transact(counts.iter().cloned().fold(Transaction::new(), with)).await?;
         }
         Ok(())
     }
@@ -160,16 +160,16 @@ impl Client {
     ///
     /// Returns [`ConsumerError::Tail`] if the log cannot be read, and [`ConsumerError::Call`] if the scan makes no
     /// progress within the request timeout.
-    pub async fn missed_records(&self, lags: &[GroupLag]) -> Result<Vec<u64>, ConsumerError> {
-        let left = |lag: &GroupLag| match lag.may_have_missed() && lag.is_exact {
+    pub async fn missed_records(self, lags: &[GroupLag]) -> Result<Vec<u64>, ConsumerError> {
+        let left = |lag: &GroupLag| match lag.may_have_missed_records() && lag.is_exact {
             true => lag.first..lag.until,
             false => lag.first..lag.first,
         };
         let ranges: Vec<_> = lags.iter().map(|lag| (&lag.group, left(lag))).collect();
         let found = self.scan_groups(&ranges, LagCountMode::Full).await?.expect("a full scan never gives up");
-        let missed = |(lag, left): (&GroupLag, ScanResult)| match lag.may_have_missed() {
+        let missed = |(lag, left): (&GroupLag, ScanResult)| match lag.may_have_missed_records() {
             false => 0,
-            true if lag.is_exact => lag.records.saturating_sub(left.records),
+            true if lag.is_exact => lag.records.saturating_sub(left.record_count),
             true => lag.records.min(lag.first.0 - lag.first_unprocessed.0),
         };
         Ok(lags.iter().zip(found).map(missed).collect())
@@ -177,7 +177,7 @@ impl Client {
 
     /// Scans each group's range of offsets for its records. Returns `None` if the time limit ends a scan.
     async fn scan_groups(
-        &self,
+        self,
         ranges: &[(&ConsumerGroupState, Range<Offset>)],
         mode: LagCountMode,
     ) -> Result<Option<Vec<ScanResult>>, ConsumerError> {
@@ -193,9 +193,9 @@ impl Client {
         Ok(Some(all))
     }
 
-    /// Like [`Client::scan_groups`], for groups that all read the same topic, or all read the log.
+    /// Like [`Groups::scan_groups`], for groups that all read the same topic, or all read the log.
     async fn scan_once(
-        &self,
+        self,
         ranges: &[(&ConsumerGroupState, Range<Offset>)],
         mode: LagCountMode,
     ) -> Result<Option<Vec<ScanResult>>, ConsumerError> {
@@ -207,16 +207,18 @@ impl Client {
         let filter = wanted().next().map(|(group, _)| group.filter.clone()).unwrap_or_default();
         let filter = wanted().fold(filter, |filter, (group, _)| covering_filter(filter, &group.filter));
         let filter_set = FilterSet::new(ranges.iter().map(|(group, _)| &group.filter));
-        let (mut tail, started) = (self.tail_filtered(from, filter.clone()).await?, Instant::now());
+        let (mut tail, started) = (self.client.tail_filtered(from, filter.clone()).await?, Instant::now());
         let mut reached = from;
         loop {
             if mode != LagCountMode::Full
                 && started.elapsed() > COUNT_TIME_LIMIT
-                && all.iter().any(|found| found.records > 0)
+                && all.iter().any(|found| found.record_count > 0)
             {
                 return Ok(None);
             }
-            let batch = match timeout(self.config().request_timeout, tail.next_batch_before(until)).await {
+            let batch = match timeout(self.client.config().request_timeout, tail.next_batch_before(until))
+                .await
+            {
                 Ok(Ok(Some(batch))) => batch,
                 Ok(Ok(None)) => return Ok(Some(all)),
                 Ok(Err(error)) => {
@@ -224,9 +226,9 @@ impl Client {
                     let is_trimmed =
                         |range: &Range<Offset>| range.start < first && range.end > tail.position();
                     for (found, _) in all.iter_mut().zip(ranges).filter(|(_, (_, range))| is_trimmed(range)) {
-                        *found = ScanResult { is_trimmed: true, ..ScanResult::default() };
+                        *found = ScanResult { is_start_trimmed: true, ..ScanResult::default() };
                     }
-                    tail = self.tail_filtered(first, filter.clone()).await?;
+                    tail = self.client.tail_filtered(first, filter.clone()).await?;
                     continue;
                 }
                 // The scan timed out but made progress: the tail's position advanced over records that the brokers
@@ -241,7 +243,7 @@ impl Client {
                 let ((group, range), found) = (&ranges[index], &mut all[index]);
                 let is_wanted = |offset: &Offset| range.contains(offset) && *offset >= batch.first_offset;
                 for offset in matches.offsets_for_group(group.base_name()).filter(is_wanted) {
-                    found.records += 1;
+                    found.record_count += 1;
                     found.first_offset.get_or_insert(offset);
                 }
             }

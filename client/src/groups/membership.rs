@@ -26,8 +26,8 @@ impl Membership {
         let changes = unfold((Some(lock.lease().renewals()), revoked.clone()), async |mut receivers| {
             tokio::select! {
                 biased;
-                () = changed(&mut receivers.0) => {}
-                () = changed(&mut receivers.1) => {}
+                () = wait_for_change(&mut receivers.0) => {}
+                () = wait_for_change(&mut receivers.1) => {}
             }
             Some(((), receivers))
         });
@@ -58,7 +58,7 @@ impl Membership {
 }
 
 /// Waits for a change of a channel. Closing the channel is its last change.
-async fn changed<T>(channel: &mut Option<watch::Receiver<T>>) {
+async fn wait_for_change<T>(channel: &mut Option<watch::Receiver<T>>) {
     let Some(receiver) = channel else { return pending().await };
     if receiver.changed().await.is_err() {
         *channel = None;

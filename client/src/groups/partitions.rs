@@ -23,7 +23,7 @@ use crate::{
     groups::{
         consumer::Consumer,
         consumer_builder::{ConsumerBuilder, GroupExistence},
-        dead_letter::first_retry,
+        dead_letter::first_pending_retry,
         error::{ConsumerError, PARTITIONS_MAX},
         group::GroupExt as _,
         lag::LagCountMode,
@@ -90,10 +90,10 @@ impl ConsumerBuilder {
             self.has_layout_changed(&ConsumerGroupState::decode(stored)?);
         }
         let existed = before.is_some();
-        let (member, created_at, members, locks) = loop {
-            let member = self.lock(&group)?.slots(partitions.get() as usize).acquire().await?;
+        let (member, group_created_at, members, locks) = loop {
+            let member = self.group_lock_builder(&group)?.slots(partitions.get() as usize).acquire().await?;
             match self.start_partitioned(&group, partitions, existed).await {
-                Ok((created_at, members, locks)) => break (member, created_at, members, locks),
+                Ok((group_created_at, members, locks)) => break (member, group_created_at, members, locks),
                 Err(error) if error.is_outage() => {}
                 Err(error) => return Err(error),
             }
@@ -102,11 +102,11 @@ impl ConsumerBuilder {
             builder: self,
             group,
             partition_count: partitions,
-            created_at,
+            group_created_at,
             membership_lock: member,
             member_watcher: members,
             partition_lock_watcher: locks,
-            held: BTreeMap::new(),
+            held_partitions: BTreeMap::new(),
         })
     }
 
@@ -119,9 +119,12 @@ impl ConsumerBuilder {
         existed: bool,
     ) -> Result<(Option<Instant>, Watcher, Watcher), ConsumerError> {
         let count_mode = self.ensure_partitions(group, of, existed).await?;
-        self.record_joined(Some(of));
+        self.record_joined_layout(Some(of));
         if let Some(count_mode) = count_mode {
-            self.client.count_lags(&mut self.client.lags_of(&group.name).await?, count_mode).await?;
+            self.client
+                .groups()
+                .count_lags(&mut self.client.groups().lags_of(&group.name).await?, count_mode)
+                .await?;
         }
         let created_at = (count_mode == Some(LagCountMode::NewGroup)).then(Instant::now);
         let watch = async |keys| self.client.kv().watch(WatchQuery::new(keys).with_snapshot()).await;
@@ -144,8 +147,10 @@ impl ConsumerBuilder {
         loop {
             let stored = kv.get(group.key()).await?;
             let existing = stored.as_ref().map(ConsumerGroupState::decode).transpose()?;
-            let (before, log) =
-                (client.partitions(&group.name).await?, client.bounds(self.filter.topic.as_deref()).await?);
+            let (before, log) = (
+                client.groups().partitions(&group.name).await?,
+                client.bounds(self.filter.topic.as_deref()).await?,
+            );
             let position = match &existing {
                 // The group was deleted while this member waited. Recreating it would process every record again.
                 None if existed => return Err(ConsumerError::Superseded),
@@ -156,7 +161,7 @@ impl ConsumerBuilder {
                     // Only the filter changes; each partition keeps its position.
                     Ok(()) => None,
                     Err(ConsumerError::PartitionCountMismatch(partitions)) => {
-                        let common = self.common_position(&before, log).await?;
+                        let common = self.repartition_offset(&before, log).await?;
                         Some(common.ok_or(ConsumerError::PartitionCountMismatch(partitions))?)
                     }
                     Err(error) => return Err(error),
@@ -167,7 +172,7 @@ impl ConsumerBuilder {
                 None => Compare::Version(KeyRange::One(group.key()), CompareOp::Equal, 0),
             });
             let new: Vec<_> = (0..of.get()).map(|number| group.partition(number, of)).collect();
-            let others = client.groups_with_prefix(&format!("{}/", group.name)).await?;
+            let others = client.groups().list_with_prefix(&format!("{}/", group.name)).await?;
             let is_taken = |other: &&ConsumerGroupState| {
                 other.base_name() != group.name && new.iter().any(|new| new.name == other.name)
             };
@@ -198,7 +203,7 @@ impl ConsumerBuilder {
 
     /// Returns an offset at which new partitions can replace the existing ones (`all`) without skipping or repeating
     /// records, or `None` if the group cannot be repartitioned.
-    async fn common_position(
+    async fn repartition_offset(
         &self,
         all: &[ConsumerGroupState],
         log: LogBounds,
@@ -206,9 +211,9 @@ impl ConsumerBuilder {
         let end = all.iter().map(|group| group.position).max().unwrap_or_default().max(log.first);
         let log = LogBounds { end, ..log };
         for group in all {
-            let lag = self.client.lag(group).await?;
+            let lag = self.client.groups().lag(group).await?;
             // Fail if the group missed trimmed records, because new partitions would hide that loss.
-            let missed = self.client.missed_records(std::slice::from_ref(&lag)).await?[0];
+            let missed = self.client.groups().missed_records(std::slice::from_ref(&lag)).await?[0];
             if missed > 0 {
                 return Err(ConsumerError::trimmed(&lag, missed));
             }
@@ -216,6 +221,7 @@ impl ConsumerBuilder {
                 || lag.dead_letters > 0
                 || self
                     .client
+                    .groups()
                     .first_unprocessed(
                         &ConsumerGroupState { position: lag.first_unprocessed, ..group.clone() },
                         &log,
@@ -264,7 +270,7 @@ pub struct PartitionedConsumer {
     group: ConsumerGroupState,
     partition_count: NonZeroU32,
     /// When this member created the group at the first record of the log, if it did.
-    created_at: Option<Instant>,
+    group_created_at: Option<Instant>,
     /// This client's slot in the group's lock. Holding a slot makes the client a member of the group.
     membership_lock: Lock,
     /// Watches for members that join or leave the group.
@@ -272,7 +278,7 @@ pub struct PartitionedConsumer {
     /// Reports partition locks that are acquired or released.
     partition_lock_watcher: Watcher,
     /// The partitions that this member holds, each with a channel that signals its revocation.
-    held: BTreeMap<u32, watch::Sender<bool>>,
+    held_partitions: BTreeMap<u32, watch::Sender<bool>>,
 }
 
 impl PartitionedConsumer {
@@ -310,22 +316,24 @@ impl PartitionedConsumer {
     pub async fn next_before(&mut self, end: Offset) -> Result<Option<Consumer>, ConsumerError> {
         loop {
             let client = &self.builder.client;
-            let members = client.holders(&self.group.lock_name()).await?;
+            let members = client.locks().holders(&self.group.lock_name()).await?;
             let rank = members.iter().position(|member| member.lease == self.membership_lock.lease().id());
             let rank = rank.ok_or(LockError::Lost)?;
             let (share, first) = fair_share(self.partition_count.get() as usize, members.len(), rank);
-            self.held.retain(|_, revoked| !revoked.is_closed());
-            for (count, revoked) in self.held.values().enumerate() {
+            self.held_partitions.retain(|_, revoked| !revoked.is_closed());
+            for (count, revoked) in self.held_partitions.values().enumerate() {
                 revoked.send_replace(count >= share);
             }
-            let all = client.partitions(&self.group.name).await?;
+            let all = client.groups().partitions(&self.group.name).await?;
             if all.is_empty() {
                 return Err(ConsumerError::Superseded);
             }
             let mut unfinished = Vec::new();
             for partition in &all {
                 if partition.position < end
-                    || first_retry(self.membership_lock.kv(), &partition.name, Offset(0)).await?.is_some()
+                    || first_pending_retry(self.membership_lock.kv(), &partition.name, Offset(0))
+                        .await?
+                        .is_some()
                 {
                     unfinished.push(partition);
                 }
@@ -333,9 +341,9 @@ impl PartitionedConsumer {
             if unfinished.is_empty() {
                 return Ok(None);
             }
-            if self.held.len() < share {
+            if self.held_partitions.len() < share {
                 // Members start at different partitions, so they rarely compete for the same lock.
-                let taken = client.held_locks(&format!("{}/", self.group.lock_name())).await?;
+                let taken = client.locks().held(&format!("{}/", self.group.lock_name())).await?;
                 let is_free = |partition: &&&ConsumerGroupState| {
                     taken.iter().all(|(name, _)| *name != partition.lock_name())
                 };
@@ -354,7 +362,7 @@ impl PartitionedConsumer {
             };
             let lost = self.membership_lock.lost();
             tokio::select! {
-                changed = self.changed() => changed?,
+                changed = self.wait_for_lock_change() => changed?,
                 () = lost => return Err(LockError::Lost.into()),
                 () = poll_timer => {}
             }
@@ -362,7 +370,7 @@ impl PartitionedConsumer {
     }
 
     /// Waits until a membership or partition lock changes. Returns immediately after the initial snapshot.
-    async fn changed(&mut self) -> Result<(), TailError> {
+    async fn wait_for_lock_change(&mut self) -> Result<(), TailError> {
         loop {
             let next = tokio::select! {
                 next = self.member_watcher.recv() => next?,
@@ -388,7 +396,7 @@ impl PartitionedConsumer {
             ..self.builder.clone()
         };
         let lock = builder
-            .lock(partition)?
+            .group_lock_builder(partition)?
             .fence(FenceScope::Producer(partition.producer_name()))
             .wait(Duration::ZERO);
         let lock = match lock.acquire().await {
@@ -396,13 +404,14 @@ impl PartitionedConsumer {
             lock => lock?,
         };
         let (revoke, revoked) = watch::channel(false);
-        let existence = if self.created_at.is_some_and(|created_at| created_at.elapsed() < NEW_GROUP_PERIOD) {
-            GroupExistence::New
-        } else {
-            GroupExistence::Existing
-        };
-        let consumer = builder.activate(lock, Some(revoked), existence).await?;
-        self.held.extend(partition.filter.partition.map(|partition| (partition.number, revoke)));
+        let existence =
+            if self.group_created_at.is_some_and(|created_at| created_at.elapsed() < NEW_GROUP_PERIOD) {
+                GroupExistence::New
+            } else {
+                GroupExistence::Existing
+            };
+        let consumer = builder.become_active_member(lock, Some(revoked), existence).await?;
+        self.held_partitions.extend(partition.filter.partition.map(|partition| (partition.number, revoke)));
         Ok(Some(consumer))
     }
 }

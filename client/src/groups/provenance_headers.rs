@@ -20,12 +20,12 @@ use crate::{
 pub(crate) type GroupNames = BTreeSet<Bytes>;
 
 /// Returns the consumer groups named in a record's provenance headers.
-pub(crate) fn groups(headers: &[Header]) -> GroupNames {
+pub(crate) fn provenance_groups(headers: &[Header]) -> GroupNames {
     headers.iter().filter(|header| header.name == GROUP_HEADER).map(|header| header.value.clone()).collect()
 }
 
 /// Replaces the provenance headers of a result with exactly these groups.
-pub(crate) fn with_groups(mut result: Record, groups: &GroupNames) -> Record {
+pub(crate) fn with_provenance(mut result: Record, groups: &GroupNames) -> Record {
     result.headers.retain(|header| header.name != GROUP_HEADER);
     let header = |group: &Bytes| Header { name: Bytes::from_static(GROUP_HEADER), value: group.clone() };
     result.headers.extend(groups.iter().map(header));
@@ -36,21 +36,21 @@ pub(crate) fn with_groups(mut result: Record, groups: &GroupNames) -> Record {
 #[derive(Debug, Default)]
 pub(crate) struct ProvenanceTracker {
     /// Runs of consecutive records with the same provenance: first offset, last offset and groups.
-    runs: VecDeque<(Offset, Offset, GroupNames)>,
+    groups_by_offset_range: VecDeque<(Offset, Offset, GroupNames)>,
 }
 
 impl ProvenanceTracker {
     /// Adds a record that the member has received.
     pub(crate) fn push(&mut self, offset: Offset, groups: GroupNames) {
-        match self.runs.back_mut() {
+        match self.groups_by_offset_range.back_mut() {
             Some((_, last, same)) if *same == groups => *last = offset,
-            _ => self.runs.push_back((offset, offset, groups)),
+            _ => self.groups_by_offset_range.push_back((offset, offset, groups)),
         }
     }
 
     /// Returns the consumer groups that appear in the provenance of every record in `from..end`.
-    pub(crate) fn common(&self, from: Offset, end: Offset) -> GroupNames {
-        let runs = self.runs.iter().skip_while(|(_, last, _)| *last < from);
+    pub(crate) fn common_groups(&self, from: Offset, end: Offset) -> GroupNames {
+        let runs = self.groups_by_offset_range.iter().skip_while(|(_, last, _)| *last < from);
         let mut runs = runs.take_while(|(first, ..)| *first < end).map(|(.., groups)| groups);
         let Some(first) = runs.next() else { return GroupNames::new() };
         runs.fold(first.clone(), |common, groups| &common & groups)
@@ -58,8 +58,8 @@ impl ProvenanceTracker {
 
     /// Discards the records before `end`.
     pub(crate) fn discard_before(&mut self, end: Offset) {
-        while self.runs.front().is_some_and(|(_, last, _)| *last < end) {
-            self.runs.pop_front();
+        while self.groups_by_offset_range.front().is_some_and(|(_, last, _)| *last < end) {
+            self.groups_by_offset_range.pop_front();
         }
     }
 }
@@ -68,15 +68,15 @@ impl ProvenanceTracker {
 mod tests {
     use super::*;
 
-    fn named(names: &[&'static str]) -> GroupNames {
+    fn group_names(names: &[&'static str]) -> GroupNames {
         names.iter().map(|name| Bytes::from_static(name.as_bytes())).collect()
     }
 
     #[test]
     fn provenance_headers_are_replaced() {
-        let copied = with_groups(Record::new("a").with_header("by", "me"), &named(&["audit"]));
-        let result = with_groups(copied, &named(&["audit", "stats"]));
-        assert_eq!(groups(&result.headers), named(&["audit", "stats"]));
+        let copied = with_provenance(Record::new("a").with_header("by", "me"), &group_names(&["audit"]));
+        let result = with_provenance(copied, &group_names(&["audit", "stats"]));
+        assert_eq!(provenance_groups(&result.headers), group_names(&["audit", "stats"]));
         assert_eq!(result.headers.len(), 3, "{result:?}");
     }
 
@@ -84,14 +84,14 @@ mod tests {
     fn provenance_of_several_records_is_their_intersection() {
         let mut descent = ProvenanceTracker::default();
         for (offset, names) in [(1, &["a", "b"][..]), (2, &["a", "b"]), (4, &["b"]), (7, &[]), (9, &["c"])] {
-            descent.push(Offset(offset), named(names));
+            descent.push(Offset(offset), group_names(names));
         }
-        let common = |from, end| descent.common(Offset(from), Offset(end));
-        assert_eq!(common(0, 2), named(&["a", "b"]));
-        assert_eq!(common(2, 6), named(&["b"]), "of 2 and 4");
-        assert_eq!(common(5, 7), named(&[]), "there is none");
-        assert_eq!(common(6, 10), named(&[]), "of 7 and 9");
+        let common = |from, end| descent.common_groups(Offset(from), Offset(end));
+        assert_eq!(common(0, 2), group_names(&["a", "b"]));
+        assert_eq!(common(2, 6), group_names(&["b"]), "of 2 and 4");
+        assert_eq!(common(5, 7), group_names(&[]), "there is none");
+        assert_eq!(common(6, 10), group_names(&[]), "of 7 and 9");
         descent.discard_before(Offset(9));
-        assert_eq!(descent.runs, [(Offset(9), Offset(9), named(&["c"]))]);
+        assert_eq!(descent.groups_by_offset_range, [(Offset(9), Offset(9), group_names(&["c"]))]);
     }
 }

@@ -23,9 +23,9 @@ pub(crate) struct TransactionBuffer {
     /// The offsets of the uncommitted records after which no transaction is open.
     boundaries: VecDeque<Offset>,
     /// The producers that have an open transaction.
-    open: BTreeSet<Arc<str>>,
+    producers_in_transaction: BTreeSet<Arc<str>>,
     /// The size of the records after the last boundary.
-    held_bytes: usize,
+    bytes_after_last_boundary: usize,
 }
 
 impl TransactionBuffer {
@@ -33,19 +33,19 @@ impl TransactionBuffer {
     pub(crate) fn push(&mut self, record: TailRecord) -> Result<(), ConsumerError> {
         let headers = record.headers.iter().flat_map(|header| [&header.name, &header.value]);
         let parts = headers.chain(&record.key).chain(&record.value);
-        self.held_bytes +=
+        self.bytes_after_last_boundary +=
             size_of::<TailRecord>() + parts.map(|part| size_of::<Bytes>() + part.len()).sum::<usize>();
-        if self.held_bytes > HELD_BYTES_MAX {
+        if self.bytes_after_last_boundary > HELD_BYTES_MAX {
             return Err(ConsumerError::TransactionTooLarge { offset: record.offset, limit: HELD_BYTES_MAX });
         }
         if record.ends_transaction() {
-            self.open.remove(&record.producer);
+            self.producers_in_transaction.remove(&record.producer);
         } else {
-            self.open.insert(Arc::clone(&record.producer));
+            self.producers_in_transaction.insert(Arc::clone(&record.producer));
         }
-        if self.open.is_empty() {
+        if self.producers_in_transaction.is_empty() {
             self.boundaries.push_back(record.offset);
-            self.held_bytes = 0;
+            self.bytes_after_last_boundary = 0;
         }
         self.records.push_back(record);
         Ok(())

@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    client::Client,
+    ClusterAdmin, Groups, Topics,
     error::CallError,
     groups::error::ConsumerError,
     protocol::{
@@ -19,7 +19,7 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a trim asks whether the topics with the log's retention have been trimmed.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What [`Client::trim_with`] does with records that a consumer group has not processed.
+/// What [`ClusterAdmin::trim_log_with`] does with records that a consumer group has not processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum UnprocessedPolicy {
@@ -27,11 +27,11 @@ pub enum UnprocessedPolicy {
     Reject,
     /// Trims only up to the first unprocessed record.
     Keep,
-    /// Deletes them. Their groups fail with [`ConsumerError::Trimmed`] until [`Client::skip_trimmed`] moves them.
+    /// Deletes them. Their groups fail with [`ConsumerError::Trimmed`] until [`Groups::skip_trimmed`] moves them.
     Delete,
 }
 
-/// The result of [`Client::trim_with`].
+/// The result of [`ClusterAdmin::trim_log_with`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TrimResult {
@@ -74,7 +74,7 @@ impl fmt::Display for UnprocessedRecords {
     }
 }
 
-impl Client {
+impl ClusterAdmin<'_> {
     /// Deletes the records before an offset, so that the brokers can reclaim disk space. Returns the first readable
     /// offset. Offsets do not change, and retries of trimmed records are still deduplicated. The call is idempotent.
     /// Topics with their own retention keep their records, which can then be read only by topic.
@@ -82,12 +82,12 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`ConsumerError::Unprocessed`] if a consumer group has not processed all of those records: nothing was
-    /// trimmed. See [`Client::trim_with`] for the alternatives, and for the other errors.
-    pub async fn trim(&self, before: Offset) -> Result<Offset, ConsumerError> {
-        Ok(self.trim_with(before, UnprocessedPolicy::Reject).await?.first)
+    /// trimmed. See [`ClusterAdmin::trim_log_with`] for the alternatives, and for the other errors.
+    pub async fn trim_log(self, before: Offset) -> Result<Offset, ConsumerError> {
+        Ok(self.trim_log_with(before, UnprocessedPolicy::Reject).await?.first)
     }
 
-    /// Like [`Client::trim`], but with a policy for the records that a consumer group has not processed. The policy
+    /// Like [`ClusterAdmin::trim_log`], but with a policy for the records that a consumer group has not processed. The policy
     /// does not protect a group that is created or moved back during the call.
     ///
     /// # Errors
@@ -96,13 +96,13 @@ impl Client {
     /// - [`ConsumerError::Call`] with [`Rejection::OffsetOutOfRange`] if `before` is beyond the end offset.
     /// - [`ConsumerError::Kv`] or [`ConsumerError::Tail`] if the groups or their records cannot be read.
     /// - [`ConsumerError::Call`] if a request is rejected or times out. After a timeout, the log may have been trimmed.
-    pub async fn trim_with(
-        &self,
+    pub async fn trim_log_with(
+        self,
         before: Offset,
         policy: UnprocessedPolicy,
     ) -> Result<TrimResult, ConsumerError> {
         // Records that are appended during this call would otherwise be trimmed without a check.
-        let LogBounds { first, end, .. } = self.end().await?;
+        let LogBounds { first, end, .. } = self.client.end().await?;
         if before > end {
             return Err(CallError::Rejected(Rejection::OffsetOutOfRange {
                 requested: before,
@@ -113,7 +113,7 @@ impl Client {
             .into());
         }
         let mut cuts = Vec::new();
-        for lag in self.lags().await? {
+        for lag in self.client.groups().lags().await? {
             let cut = match &lag.group.filter.topic {
                 None => Some(before),
                 Some(topic) if lag.records > 0 => self.topic_cut(topic, before).await?,
@@ -121,7 +121,7 @@ impl Client {
             };
             cuts.extend(cut.map(|cut| (lag, cut)));
         }
-        let unprocessed = self.lagging_groups(cuts).await?;
+        let unprocessed = self.client.groups().lagging_groups(cuts).await?;
         let before = match policy {
             UnprocessedPolicy::Reject if !unprocessed.is_empty() => {
                 return Err(ConsumerError::Unprocessed(unprocessed));
@@ -129,12 +129,12 @@ impl Client {
             UnprocessedPolicy::Keep => self.first_log_offset(&unprocessed).await?.unwrap_or(before),
             UnprocessedPolicy::Reject | UnprocessedPolicy::Delete => before,
         };
-        let mut first = self.call(TrimRequest { before, reclaim_now: true }).await?.first;
-        let mut deadline = Instant::now() + self.config().request_timeout;
+        let mut first = self.client.call(TrimRequest { before, reclaim_now: true }).await?.first;
+        let mut deadline = Instant::now() + self.client.config().request_timeout;
         while first < before {
             sleep(POLL_INTERVAL).await;
-            if std::mem::replace(&mut first, self.end().await?.first) < first {
-                deadline = Instant::now() + self.config().request_timeout;
+            if std::mem::replace(&mut first, self.client.end().await?.first) < first {
+                deadline = Instant::now() + self.client.config().request_timeout;
             } else if Instant::now() > deadline {
                 return Err(CallError::Unknown { last: None, source: None }.into());
             }
@@ -142,20 +142,49 @@ impl Client {
         Ok(TrimResult { first, unprocessed })
     }
 
+    /// Returns the topic offset at which a trim of the log cuts a topic, or `None` if the topic has its own retention.
+    async fn topic_cut(self, topic: &str, before: Offset) -> Result<Option<Offset>, CallError> {
+        if self.client.topics().get(topic).await?.is_none_or(|topic| topic.retention != TopicRetention::Log) {
+            return Ok(None);
+        }
+        Ok(Some(
+            self.client
+                .call(GetEndRequest { at: OffsetSpec::Offset(before), topic: Some(topic.to_owned()) })
+                .await?
+                .end,
+        ))
+    }
+
+    /// Returns the lowest log offset of these records.
+    async fn first_log_offset(self, all: &[UnprocessedRecords]) -> Result<Option<Offset>, ConsumerError> {
+        let mut offsets = Vec::new();
+        for unprocessed in all {
+            offsets.push(match &unprocessed.group.filter.topic {
+                Some(topic) => {
+                    self.client.tail_topic(topic, unprocessed.first_offset).await?.recv().await?.log_offset()
+                }
+                None => unprocessed.first_offset,
+            });
+        }
+        Ok(offsets.into_iter().min())
+    }
+}
+
+impl Topics<'_> {
     /// Removes a topic's records before one of its offsets, with a policy for those that a consumer group of the topic
     /// has not processed. Readers of the whole log still get the records until the log is trimmed.
     ///
     /// # Errors
     ///
-    /// Fails like [`Client::trim_with`], and with [`TopicError::NotFound`](crate::protocol::TopicError) if the topic
+    /// Fails like [`ClusterAdmin::trim_log_with`], and with [`TopicError::NotFound`](crate::protocol::TopicError) if the topic
     /// does not exist.
-    pub async fn trim_topic(
-        &self,
+    pub async fn trim(
+        self,
         name: &str,
         before: Offset,
         policy: UnprocessedPolicy,
     ) -> Result<TrimResult, ConsumerError> {
-        let topic = self.existing_topic(name).await?;
+        let topic = self.get_existing(name).await?;
         if before > topic.end {
             let (first, end, topic) = (topic.first, topic.end, Some(topic.name));
             return Err(CallError::Rejected(Rejection::OffsetOutOfRange {
@@ -166,47 +195,29 @@ impl Client {
             })
             .into());
         }
-        let lags =
-            self.lags().await?.into_iter().filter(|lag| lag.group.filter.topic.as_deref() == Some(name));
-        let unprocessed = self.lagging_groups(lags.map(|lag| (lag, before)).collect()).await?;
+        let lags = self
+            .client
+            .groups()
+            .lags()
+            .await?
+            .into_iter()
+            .filter(|lag| lag.group.filter.topic.as_deref() == Some(name));
+        let unprocessed =
+            self.client.groups().lagging_groups(lags.map(|lag| (lag, before)).collect()).await?;
         let before = match (policy, unprocessed.first()) {
             (UnprocessedPolicy::Reject, Some(_)) => return Err(ConsumerError::Unprocessed(unprocessed)),
             (UnprocessedPolicy::Keep, Some(oldest)) => oldest.first_offset,
             (UnprocessedPolicy::Delete, _) | (_, None) => before,
         };
-        let first = self.change_topic(name, TopicChange::Trim(topic.id, before)).await?.first;
+        let first = self.change(name, TopicChange::Trim(topic.id, before)).await?.first;
         Ok(TrimResult { first, unprocessed })
     }
+}
 
-    /// Returns the topic offset at which a trim of the log cuts a topic, or `None` if the topic has its own retention.
-    async fn topic_cut(&self, topic: &str, before: Offset) -> Result<Option<Offset>, CallError> {
-        if self.topic(topic).await?.is_none_or(|topic| topic.retention != TopicRetention::Log) {
-            return Ok(None);
-        }
-        Ok(Some(
-            self.call(GetEndRequest { at: OffsetSpec::Offset(before), topic: Some(topic.to_owned()) })
-                .await?
-                .end,
-        ))
-    }
-
-    /// Returns the lowest log offset of these records.
-    async fn first_log_offset(&self, all: &[UnprocessedRecords]) -> Result<Option<Offset>, ConsumerError> {
-        let mut offsets = Vec::new();
-        for unprocessed in all {
-            offsets.push(match &unprocessed.group.filter.topic {
-                Some(topic) => {
-                    self.tail_topic(topic, unprocessed.first_offset).await?.recv().await?.log_offset()
-                }
-                None => unprocessed.first_offset,
-            });
-        }
-        Ok(offsets.into_iter().min())
-    }
-
+impl Groups<'_> {
     /// Returns the unprocessed records of each group before the offset that comes with it, the lowest offset first.
     async fn lagging_groups(
-        &self,
+        self,
         cuts: Vec<(GroupLag, Offset)>,
     ) -> Result<Vec<UnprocessedRecords>, ConsumerError> {
         let (mut lags, cuts): (Vec<_>, Vec<_>) =
@@ -222,7 +233,7 @@ impl Client {
         let mut lagging = Vec::new();
         for (mut lag, before) in lags.into_iter().zip(cuts) {
             // Records that a group has already lost do not block the trim.
-            lag.is_exact &= !lag.may_have_missed();
+            lag.is_exact &= !lag.may_have_missed_records();
             lag.first_unprocessed = lag.first_unprocessed.max(lag.first);
             lag.group.position = lag.group.position.max(lag.first);
             if lag.first_unprocessed < lag.until {
@@ -235,7 +246,7 @@ impl Client {
 
     /// Returns the records before the offset `end` that a group has not processed, or `None` if there are none. The
     /// call may scan the log for up to 3 s. If the scan fails, the result has wider bounds.
-    pub async fn unprocessed_before(&self, lag: &GroupLag, end: Offset) -> Option<UnprocessedRecords> {
+    pub async fn unprocessed_before(self, lag: &GroupLag, end: Offset) -> Option<UnprocessedRecords> {
         let mut from = lag.first_unprocessed;
         // The brokers report the exact offset of the first unprocessed record, unless the group stopped partway through
         // a range of consecutive records that match its filter. In that case, scan the log for it.
@@ -244,7 +255,7 @@ impl Client {
             && (lag.first..end).contains(&from)
             && (lag.until > end || !lag.is_exact)
         {
-            let bounds = self.bounds(lag.group.filter.topic.as_deref());
+            let bounds = self.client.bounds(lag.group.filter.topic.as_deref());
             let scan = async { self.first_unprocessed(&lag.group, &bounds.await.ok()?).await.ok()? };
             from = timeout(SCAN_TIMEOUT, scan).await.ok().flatten().map_or(from, |record| record.offset);
         }

@@ -23,9 +23,9 @@ pub struct IdGeneratorStatus {
     /// Ranges that were released or not confirmed in time. The next reservations reuse them.
     pub free: Vec<Range<u64>>,
     /// Number of allocations in the retained key history, which were verified not to overlap.
-    pub verified: u64,
+    pub verified_allocations: u64,
     /// The first id of the verified allocations, or `next` if there are none.
-    pub verified_from: u64,
+    pub first_verified_id: u64,
 }
 
 impl IdGenerator {
@@ -38,18 +38,18 @@ impl IdGenerator {
     /// [`IdAllocationError::Kv`] if a read fails.
     pub async fn stats(&self) -> Result<IdGeneratorStatus, IdAllocationError> {
         self.check_name()?;
-        let GeneratorState { start, next, unconfirmed } = self.read_state().await?;
+        let GeneratorState { start_value: start, next_id: next, unconfirmed } = self.read_state().await?;
         let (start, next) = (start.value, next.value);
         let reserved = unconfirmed.iter().filter(|open| open.is_reserved).map(|open| open.range.clone());
         let free = unconfirmed.iter().filter_map(|open| open.free_ids(start));
-        let (verified, verified_from) = self.verify_history().await?;
+        let (verified_allocations, verified_from) = self.verify_history().await?;
         Ok(IdGeneratorStatus {
             start,
             next,
             reserved: reserved.collect(),
             free: free.collect(),
-            verified,
-            verified_from: verified_from.unwrap_or(next),
+            verified_allocations,
+            first_verified_id: verified_from.unwrap_or(next),
         })
     }
 

@@ -59,9 +59,9 @@ pub struct IdGenerator {
     client: Client,
     kv: Kv,
     name: String,
-    start: u64,
-    /// Set once the cluster has a start value of at least `start`, so that later allocations do not read it again.
-    start_stored: Arc<OnceCell<()>>,
+    start_value: u64,
+    /// Set once the cluster has a start value of at least `start_value`, so that later allocations do not read it again.
+    start_value_stored: Arc<OnceCell<()>>,
 }
 
 impl Client {
@@ -73,21 +73,21 @@ impl Client {
             client: self.clone(),
             kv: self.kv(),
             name: name.into(),
-            start: 0,
-            start_stored: Arc::default(),
+            start_value: 0,
+            start_value_stored: Arc::default(),
         }
     }
 }
 
 impl IdGenerator {
-    /// Sets the start value: no id below `start` is allocated. Use it for a table that already has rows.
+    /// Sets the start value: no id below `start_value` is allocated. Use it for a table that already has rows.
     ///
     /// The first allocation of this handle stores the start value in the cluster. From then on it applies to all
     /// callers, and released or expired reservations below it are not reused. The cluster keeps the highest start
     /// value, and the next id never decreases, so any number of callers may pass a start value on every run.
     #[must_use]
-    pub fn start_at(self, start: u64) -> Self {
-        Self { start, start_stored: Arc::default(), ..self }
+    pub fn start_at(self, start_value: u64) -> Self {
+        Self { start_value, start_value_stored: Arc::default(), ..self }
     }
 
     /// Allocates `count` consecutive ids, from 1 to 2^40. No other caller ever gets them. The end of the range is
@@ -126,21 +126,22 @@ impl IdGenerator {
         if !(1..=IDS_PER_RANGE_MAX).contains(&count) {
             return Err(IdAllocationError::InvalidCount { count });
         }
-        if self.start > 0 {
-            self.start_stored.get_or_try_init(|| self.store_start()).await?;
+        if self.start_value > 0 {
+            self.start_value_stored.get_or_try_init(|| self.store_start_value()).await?;
         }
         Ok(())
     }
 
     /// Raises the stored start value and the next id to this handle's start value, if they are lower. Each is written
     /// by compare-and-set, so neither ever decreases.
-    async fn store_start(&self) -> Result<(), IdAllocationError> {
+    async fn store_start_value(&self) -> Result<(), IdAllocationError> {
         let mut backoff = CasBackoff::new(&self.client);
         loop {
-            let GeneratorState { start, next, .. } = self.read_state().await?;
-            let too_low = [start, next].into_iter().filter(|counter| counter.value < self.start);
+            let GeneratorState { start_value, next_id, .. } = self.read_state().await?;
+            let too_low =
+                [start_value, next_id].into_iter().filter(|counter| counter.value < self.start_value);
             let raise = too_low.fold(None, |raise: Option<Transaction>, counter| {
-                Some(counter.compare_and_set(raise.unwrap_or_default(), self.start))
+                Some(counter.compare_and_set(raise.unwrap_or_default(), self.start_value))
             });
             let Some(raise) = raise else { return Ok(()) };
             if self.kv.transact(raise).await?.failed_compare.is_none() {

@@ -8,11 +8,16 @@ use super::{IdAllocationError, IdGenerator};
 use crate::error::CallError;
 
 impl IdGenerator {
-    /// Returns an allocator that prefetches `block` ids at a time (1 to 2^40), for applications that need millions of
+    /// Returns an allocator that prefetches `ids_per_block` ids at a time (1 to 2^40), for applications that need millions of
     /// ids.
     #[must_use]
-    pub fn allocator(&self, block: u64) -> PrefetchingIdGenerator {
-        PrefetchingIdGenerator { ids: self.clone(), block, remaining: 0..0, fetching: None }
+    pub fn allocator(&self, ids_per_block: u64) -> PrefetchingIdGenerator {
+        PrefetchingIdGenerator {
+            generator: self.clone(),
+            ids_per_block,
+            remaining_ids: 0..0,
+            prefetch_task: None,
+        }
     }
 }
 
@@ -20,10 +25,10 @@ impl IdGenerator {
 /// is dropped are never used.
 #[derive(Debug)]
 pub struct PrefetchingIdGenerator {
-    ids: IdGenerator,
-    block: u64,
-    remaining: Range<u64>,
-    fetching: Option<JoinHandle<Result<Range<u64>, IdAllocationError>>>,
+    generator: IdGenerator,
+    ids_per_block: u64,
+    remaining_ids: Range<u64>,
+    prefetch_task: Option<JoinHandle<Result<Range<u64>, IdAllocationError>>>,
 }
 
 impl PrefetchingIdGenerator {
@@ -34,17 +39,20 @@ impl PrefetchingIdGenerator {
     /// Returns the error of [`IdGenerator::take`] if a block cannot be fetched. The next call retries.
     pub async fn next(&mut self) -> Result<u64, IdAllocationError> {
         loop {
-            if self.fetching.is_none() && self.remaining.end - self.remaining.start <= self.block / 2 {
-                let (ids, block) = (self.ids.clone(), self.block);
-                self.fetching = Some(self.ids.client.spawn(|_| async move { ids.take(block).await }));
+            if self.prefetch_task.is_none()
+                && self.remaining_ids.end - self.remaining_ids.start <= self.ids_per_block / 2
+            {
+                let (ids, block) = (self.generator.clone(), self.ids_per_block);
+                self.prefetch_task =
+                    Some(self.generator.client.spawn(|_| async move { ids.take(block).await }));
             }
-            if let Some(next) = self.remaining.next() {
+            if let Some(next) = self.remaining_ids.next() {
                 return Ok(next);
             }
-            let fetching = self.fetching.as_mut().expect("the fetch was started above");
+            let fetching = self.prefetch_task.as_mut().expect("the fetch was started above");
             let fetched = fetching.await.unwrap_or(Err(IdAllocationError::Call(CallError::Closed)));
-            self.fetching = None;
-            self.remaining = fetched?;
+            self.prefetch_task = None;
+            self.remaining_ids = fetched?;
         }
     }
 }

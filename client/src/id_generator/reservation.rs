@@ -67,7 +67,7 @@ impl IdGenerator {
         }
         self.prepare_allocation(count).await?;
         let mut backoff = CasBackoff::new(&self.client);
-        let mut claim = self.client.grant(ttl).await?;
+        let mut claim = self.client.leases().grant(ttl).await?;
         loop {
             match self.try_to_reserve(count, claim).await {
                 Ok(Some(range)) => return Ok(IdReservation { range, claim }),
@@ -77,7 +77,7 @@ impl IdGenerator {
                     if matches!(error.rejection(), Some(Rejection::NoSuchLease { .. })) =>
                 {
                     backoff.pause().await?;
-                    claim = self.client.grant(ttl).await?;
+                    claim = self.client.leases().grant(ttl).await?;
                 }
                 Err(error) => return Err(error),
             }
@@ -90,16 +90,17 @@ impl IdGenerator {
         count: u64,
         claim: LeaseId,
     ) -> Result<Option<Range<u64>>, IdAllocationError> {
-        let open = |start, end, lease| {
-            Op::put(self.range_key(RESERVATION, start), StoredReservation { end, lease }.encode())
+        let open = |start_value, end, lease| {
+            Op::put(self.range_key(RESERVATION, start_value), StoredReservation { end, lease }.encode())
         };
-        let GeneratorState { start, next, unconfirmed } = self.read_state().await?;
-        let reusable = unconfirmed.iter().find_map(|open| Some((open, open.free_ids(start.value)?)));
+        let GeneratorState { start_value, next_id, unconfirmed } = self.read_state().await?;
+        let reusable = unconfirmed.iter().find_map(|open| Some((open, open.free_ids(start_value.value)?)));
         let (range, take) = match reusable {
-            Some((UnconfirmedRange { range: whole, modified, .. }, free)) => {
+            Some((UnconfirmedRange { range: whole, modified_revision, .. }, free)) => {
                 let end = free.end.min(free.start.saturating_add(count));
                 let key = KeyRange::One(self.range_key(RESERVATION, whole.start));
-                let unchanged = Transaction::new().when(Compare::Modified(key, CompareOp::Equal, *modified));
+                let unchanged =
+                    Transaction::new().when(Compare::Modified(key, CompareOp::Equal, *modified_revision));
                 // The ids below the start value keep their key, because its deletion would count as a confirmation.
                 let rest =
                     [whole.start..free.start, end..whole.end].into_iter().filter(|ids| !ids.is_empty());
@@ -107,9 +108,9 @@ impl IdGenerator {
                 (free.start..end, rest.fold(unchanged, Transaction::then))
             }
             None => {
-                let exhausted = IdAllocationError::Exhausted { next: next.value, count };
-                let end = next.value.checked_add(count).ok_or(exhausted)?;
-                (next.value..end, next.compare_and_set(Transaction::new(), end))
+                let exhausted = IdAllocationError::Exhausted { next: next_id.value, count };
+                let end = next_id.value.checked_add(count).ok_or(exhausted)?;
+                (next_id.value..end, next_id.compare_and_set(Transaction::new(), end))
             }
         };
         let marker = Op::put(self.range_key(RESERVATION_LEASE, range.start), "").with_lease(claim);
@@ -164,7 +165,7 @@ impl IdGenerator {
         )
         .await?;
         // The lease is no longer needed. If the revocation fails, the lease expires by itself.
-        let _timed_out = timeout(REVOKE_TIMEOUT, self.client.revoke(reserved.claim)).await;
+        let _timed_out = timeout(REVOKE_TIMEOUT, self.client.leases().revoke(reserved.claim)).await;
         Ok(())
     }
 

@@ -21,7 +21,7 @@ pub(super) struct UnconfirmedRange {
     /// Whether the reservation is still valid.
     pub(super) is_reserved: bool,
     /// The revision that wrote the range's key.
-    pub(super) modified: Revision,
+    pub(super) modified_revision: Revision,
 }
 
 impl UnconfirmedRange {
@@ -35,21 +35,22 @@ impl UnconfirmedRange {
 pub(super) struct CounterKey {
     key: Bytes,
     pub(super) value: u64,
-    modified: Revision,
+    modified_revision: Revision,
 }
 
 impl CounterKey {
     /// Extends a transaction, so that it sets the counter to `value`, and fails if the counter has changed.
     pub(super) fn compare_and_set(self, transaction: Transaction, value: u64) -> Transaction {
-        let unchanged = Compare::Modified(KeyRange::One(self.key.clone()), CompareOp::Equal, self.modified);
+        let unchanged =
+            Compare::Modified(KeyRange::One(self.key.clone()), CompareOp::Equal, self.modified_revision);
         transaction.when(unchanged).then(Op::put(self.key, Counter(value).encode()))
     }
 }
 
 /// All keys of a generator, at one revision.
 pub(super) struct GeneratorState {
-    pub(super) start: CounterKey,
-    pub(super) next: CounterKey,
+    pub(super) start_value: CounterKey,
+    pub(super) next_id: CounterKey,
     /// The unconfirmed ranges in ascending order.
     pub(super) unconfirmed: Vec<UnconfirmedRange>,
 }
@@ -64,16 +65,18 @@ impl IdGenerator {
         for item in &reservations {
             let range = first_id(item)?..StoredReservation::decode(item)?.end;
             let is_reserved = leased.contains(&range.start);
-            unconfirmed.push(UnconfirmedRange { range, is_reserved, modified: item.modified });
+            unconfirmed.push(UnconfirmedRange { range, is_reserved, modified_revision: item.modified });
         }
 
         let counter = |key: Bytes, stored: Option<&KeyValue>| match stored {
-            Some(item) => parse_counter(item).map(|value| CounterKey { key, value, modified: item.modified }),
-            None => Ok(CounterKey { key, value: 0, modified: Revision(0) }),
+            Some(item) => {
+                parse_counter(item).map(|value| CounterKey { key, value, modified_revision: item.modified })
+            }
+            None => Ok(CounterKey { key, value: 0, modified_revision: Revision(0) }),
         };
         Ok(GeneratorState {
-            start: counter(self.start_key(), start.first())?,
-            next: counter(self.counter_key(), next.first())?,
+            start_value: counter(self.start_key(), start.first())?,
+            next_id: counter(self.counter_key(), next.first())?,
             unconfirmed,
         })
     }

@@ -59,7 +59,7 @@ impl CasBackoff {
         if left.is_zero() {
             return Err(CallError::Contended);
         }
-        let pause = self.delay_bound * u32::from(config.seed() as u8) / u32::from(u8::MAX);
+        let pause = self.delay_bound * u32::from(config.random_seed() as u8) / u32::from(u8::MAX);
         self.delay_bound = DELAY_MAX.min(2 * self.delay_bound);
         sleep(pause.min(left)).await;
         Ok(())

@@ -306,6 +306,7 @@ impl Kv {
         loop {
             let lease = self
                 .client
+                .leases()
                 .grant_for_instance(Instance(instance_hash.to_le_bytes()), ttl, SessionPurpose::Lease)
                 .await?;
             let put = Transaction::new().then(Op::put(key.clone(), value.clone()).with_lease(lease));
@@ -457,7 +458,7 @@ impl Kv {
             // Even if the caller cancels, the next write waits for this one to finish.
             let task = self.client.spawn(|client| async move {
                 let done = client
-                    .command(|reply| DriverCommand::IdempotentTxn { transaction, deadline, reply })
+                    .send_command(|reply| DriverCommand::IdempotentTxn { transaction, deadline, reply })
                     .await;
                 drop(write_mode);
                 done.unwrap_or(Err(CallError::Closed))
@@ -465,11 +466,11 @@ impl Kv {
             return match task.await.unwrap_or(Err(CallError::Closed)) {
                 Ok(Response::Txn(done)) => Ok(done),
                 Ok(other) => unreachable!("{other:?} is not a response to a transaction"),
-                Err(error) => Err(self.record_if_fenced(KvError::from_sessionless_write(error)).await),
+                Err(error) => Err(self.report_if_fenced(KvError::from_sessionless_write(error)).await),
             };
         }
         loop {
-            let session = self.session(&mut write_mode, deadline).await?;
+            let session = self.get_or_open_session(&mut write_mode, deadline).await?;
             drop(write_mode);
             let error = match session.transact_with_deadline(transaction.clone(), deadline).await {
                 Ok(done) => return Ok(done),
@@ -478,7 +479,7 @@ impl Kv {
             // A rejected write's sequence number is aborted, and the session stays usable. After any other error, the
             // next write opens a new session.
             if is_write_rejection(&error) {
-                return Err(self.record_if_fenced(error.into()).await);
+                return Err(self.report_if_fenced(error.into()).await);
             }
             write_mode = Arc::clone(&self.write_mode).lock_owned().await;
             if matches!(&*write_mode, WriteMode::Session(open) if Arc::ptr_eq(open, &session)) {
@@ -486,14 +487,14 @@ impl Kv {
             }
             if !is_session_failure(&error) {
                 drop(write_mode);
-                return Err(self.record_if_fenced(error.into()).await);
+                return Err(self.report_if_fenced(error.into()).await);
             }
         }
     }
 
     /// Reports this client as a stale lock holder if the write was rejected because it lost its lock. Returns the error
     /// unchanged.
-    async fn record_if_fenced(&self, error: KvError) -> KvError {
+    async fn report_if_fenced(&self, error: KvError) -> KvError {
         if let KvError::Write(error) = &error {
             Box::pin(self.client.report_if_fenced(error)).await;
         }
@@ -504,12 +505,12 @@ impl Kv {
     /// by the handle's second write.
     pub(crate) async fn open_session(&self) -> Result<(), KvError> {
         let deadline = Instant::now() + self.client.config().request_timeout;
-        self.session(&mut *self.write_mode.lock().await, deadline).await?;
+        self.get_or_open_session(&mut *self.write_mode.lock().await, deadline).await?;
         Ok(())
     }
 
     /// Returns the open session if it is still alive, or opens a new one.
-    async fn session(
+    async fn get_or_open_session(
         &self,
         write_mode: &mut WriteMode,
         deadline: Instant,
@@ -520,7 +521,8 @@ impl Kv {
         {
             return Ok(Arc::clone(open));
         }
-        let opening = self.client.session(SESSION_TTL).in_flight(TXNS_IN_FLIGHT_MAX).request_timeout(left());
+        let opening =
+            self.client.anonymous_producer(SESSION_TTL).in_flight(TXNS_IN_FLIGHT_MAX).request_timeout(left());
         let open = Arc::new(opening.open().await?);
         *write_mode = WriteMode::Session(Arc::clone(&open));
         Ok(open)

@@ -41,11 +41,11 @@ pub struct Watcher {
     subscription: LocalSubscriptionId,
     client: Client,
     /// Permit that counts this watcher towards the client's limit of open watches and tails.
-    _stream: OwnedSemaphorePermit,
+    _subscription_permit: OwnedSemaphorePermit,
     deliveries: mpsc::UnboundedReceiver<Result<WatchDelivery, TailError>>,
     buffered: VecDeque<WatchEvent>,
     /// The backpressure permit for the events in `buffered`.
-    permit: Option<OwnedSemaphorePermit>,
+    backpressure_permit: Option<OwnedSemaphorePermit>,
     /// Whether the stream has yielded its error.
     is_terminated: bool,
 }
@@ -57,14 +57,14 @@ impl Watcher {
         let (changes, deliveries) = mpsc::unbounded_channel();
         let command =
             |reply| DriverCommand::Watch { watch, permits, sink: SubscriptionSink::Keys(changes), reply };
-        let key = client.command(command).await.ok_or(CallError::Closed)?;
+        let key = client.send_command(command).await.ok_or(CallError::Closed)?;
         Ok(Self {
             subscription: key,
             client,
-            _stream: stream,
+            _subscription_permit: stream,
             deliveries,
             buffered: VecDeque::new(),
-            permit: None,
+            backpressure_permit: None,
             is_terminated: false,
         })
     }
@@ -89,13 +89,13 @@ impl Watcher {
             if let Some(next) = self.buffered.pop_front() {
                 return Poll::Ready(Ok(next));
             }
-            self.permit = None;
-            let WatchDelivery { changes, permit } =
+            self.backpressure_permit = None;
+            let WatchDelivery { changes, backpressure_permit } =
                 ready!(self.deliveries.poll_recv(context)).unwrap_or(Err(TailError::Closed))?;
             self.buffered.extend(changes.starts_snapshot.then_some(WatchEvent::Reset));
             self.buffered.extend(changes.items.into_iter().map(WatchEvent::Changed));
             self.buffered.extend(changes.until.map(WatchEvent::Progress));
-            self.permit = permit;
+            self.backpressure_permit = backpressure_permit;
         }
     }
 }
@@ -115,6 +115,6 @@ impl Stream for Watcher {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.client.release(DroppedHandle::Tail(self.subscription));
+        self.client.notify_handle_dropped(DroppedHandle::Tail(self.subscription));
     }
 }

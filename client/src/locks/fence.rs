@@ -9,17 +9,31 @@ use crate::{
     stored::locks::FENCE_REMOVAL,
 };
 
+/// Manages the fences that locks have set. Created by [`Fences::list`].
+#[derive(Clone, Copy, Debug)]
+pub struct Fences<'a> {
+    pub(crate) client: &'a Client,
+}
+
 impl Client {
+    /// Returns the handle that manages the fences that locks have set.
+    #[must_use]
+    pub fn fences(&self) -> Fences<'_> {
+        Fences { client: self }
+    }
+}
+
+impl Fences<'_> {
     /// Returns all fences, ordered by scope.
     ///
     /// # Errors
     ///
     /// Returns [`CallError::TimedOut`] if the request times out, [`CallError::Rejected`] if a broker rejects it, and
     /// [`CallError::Closed`] if the client is closed.
-    pub async fn fences(&self) -> Result<Vec<FenceStatus>, CallError> {
+    pub async fn list(self) -> Result<Vec<FenceStatus>, CallError> {
         let (mut all, mut request) = (Vec::new(), ListFencesRequest { from: None, limit: u32::MAX });
         loop {
-            let page = self.call(request).await?;
+            let page = self.client.call(request).await?;
             all.extend(page.fences);
             match page.next {
                 next @ Some(_) => request = ListFencesRequest { from: next, limit: u32::MAX },
@@ -35,14 +49,14 @@ impl Client {
     ///
     /// Returns [`LockError::Call`] if looking up the fence is rejected or times out, and [`LockError::Kv`] if the
     /// removal is. After a timeout, the fence may have been removed.
-    pub async fn remove_fence(&self, scope: FenceScope) -> Result<bool, LockError> {
-        let first = self.call(ListFencesRequest { from: Some(scope.clone()), limit: 1 }).await?.fences;
+    pub async fn remove(self, scope: FenceScope) -> Result<bool, LockError> {
+        let first = self.client.call(ListFencesRequest { from: Some(scope.clone()), limit: 1 }).await?.fences;
         if first.first().is_none_or(|fence| fence.scope != scope) {
             return Ok(false);
         }
         // A transaction that removes a fence must write a key.
         let marker = Op::put(FENCE_REMOVAL.key("last"), "");
-        self.kv().transact(Transaction::new().then(marker).then(Op::Unfence(scope))).await?;
+        self.client.kv().transact(Transaction::new().then(marker).then(Op::Unfence(scope))).await?;
         Ok(true)
     }
 }

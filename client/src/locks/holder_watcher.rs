@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::{
-    client::Client,
+    Locks,
     keys::{
         kv::KvError,
         watch::{WatchEvent, Watcher},
@@ -15,30 +15,30 @@ use crate::{
     stored::kinds::LOCK_ENTRY,
 };
 
-impl Client {
+impl Locks<'_> {
     /// Watches the holder of a lock. Use this to observe the leader of an election.
     ///
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond in time, if the client is closed, or if it has reached
     /// its limit of open watches and tails.
-    pub async fn observe(&self, lock: &str) -> Result<HolderWatcher, KvError> {
+    pub async fn watch_holder(self, lock: &str) -> Result<HolderWatcher, KvError> {
         let watch = WatchQuery::new(LOCK_ENTRY.range(lock)).with_snapshot();
         Ok(HolderWatcher {
-            watcher: self.kv().watch(watch).await?,
+            watcher: self.client.kv().watch(watch).await?,
             entries: BTreeMap::new(),
-            last_reported: None,
+            last_reported_token: None,
         })
     }
 }
 
-/// Watches the holder of a lock. Created by [`Client::observe`].
+/// Watches the holder of a lock. Created by [`Locks::watch_holder`].
 #[derive(Debug)]
 pub struct HolderWatcher {
     watcher: Watcher,
     entries: BTreeMap<Bytes, LockQueueEntry>,
     /// The fencing token of the last holder that `next` returned.
-    last_reported: Option<Option<Token>>,
+    last_reported_token: Option<Option<Token>>,
 }
 
 impl HolderWatcher {
@@ -62,10 +62,10 @@ impl HolderWatcher {
                 }
                 WatchEvent::Progress(_) => {
                     let holds = self.entries.values().filter(|entry| entry.token.is_some());
-                    let holder = holds.min_by_key(|entry| entry.since).cloned();
+                    let holder = holds.min_by_key(|entry| entry.enqueued_revision).cloned();
                     let token = holder.as_ref().and_then(|holder| holder.token);
-                    if self.last_reported != Some(token) {
-                        self.last_reported = Some(token);
+                    if self.last_reported_token != Some(token) {
+                        self.last_reported_token = Some(token);
                         return Ok(holder);
                     }
                 }

@@ -42,17 +42,17 @@ pub(crate) type LastRenewalSender = watch::Sender<Option<Stopwatch>>;
 #[derive(Debug)]
 pub(crate) struct LeaseRenewer {
     state: Mutex<LeaseRenewerState>,
-    changed: Notify,
+    state_changed: Notify,
     /// Limits the number of lock watches. Each held lock takes one permit while it watches its key.
-    pub(super) lock_watches: Semaphore,
+    pub(super) lock_watch_permits: Semaphore,
 }
 
 impl Default for LeaseRenewer {
     fn default() -> Self {
         Self {
             state: Mutex::default(),
-            changed: Notify::new(),
-            lock_watches: Semaphore::new(LOCK_WATCHES_MAX),
+            state_changed: Notify::new(),
+            lock_watch_permits: Semaphore::new(LOCK_WATCHES_MAX),
         }
     }
 }
@@ -70,7 +70,7 @@ struct LeaseRenewerState {
 
 #[derive(Debug)]
 struct TrackedLease {
-    due: Instant,
+    renew_at: Instant,
     ttl: Duration,
     last_renewal: LastRenewalSender,
 }
@@ -93,15 +93,15 @@ impl LeaseRenewer {
     pub(crate) fn register(&self, client: &Client, id: LeaseId, ttl: Duration, renewals: LastRenewalSender) {
         self.retry_revokes(client);
         let age = renewals.borrow().as_ref().map_or(Duration::ZERO, Stopwatch::elapsed);
-        let due = Instant::now() + (ttl / RENEWALS_PER_TTL).saturating_sub(age);
+        let renew_at = Instant::now() + (ttl / RENEWALS_PER_TTL).saturating_sub(age);
         let mut state = self.state();
-        state.leases.insert(id, TrackedLease { due, ttl, last_renewal: renewals });
+        state.leases.insert(id, TrackedLease { renew_at, ttl, last_renewal: renewals });
         match state.next_wakeup {
-            Some(next) if next <= due => return,
-            Some(_) => self.changed.notify_one(),
+            Some(next) if next <= renew_at => return,
+            Some(_) => self.state_changed.notify_one(),
             None => _ = client.spawn(|client| async move { client.lease_renewer().run(&client).await }),
         }
-        state.next_wakeup = Some(due);
+        state.next_wakeup = Some(renew_at);
     }
 
     /// Stops renewing a lease. If `should_revoke` is set, also revokes it in the background.
@@ -116,7 +116,7 @@ impl LeaseRenewer {
             state.to_revoke.push(id);
         }
         if should_revoke || state.leases.is_empty() {
-            self.changed.notify_one();
+            self.state_changed.notify_one();
         }
     }
 
@@ -129,7 +129,7 @@ impl LeaseRenewer {
     /// Revokes a lease. Retries later if the cluster is unreachable or the caller cancels.
     pub(crate) async fn revoke(&self, client: &Client, id: LeaseId) -> Result<(), CallError> {
         let mut revoke_guard = RevokeGuard(self, Some(id));
-        let revoked = client.revoke(id).await;
+        let revoked = client.leases().revoke(id).await;
         revoke_guard.1.take_if(|_| !revoked.as_ref().is_err_and(CallError::is_outage));
         revoked
     }
@@ -145,7 +145,7 @@ impl LeaseRenewer {
     async fn run(&self, client: &Client) {
         while let Some(next) = self.next_wakeup(client) {
             tokio::select! {
-                () = self.changed.notified() => {}
+                () = self.state_changed.notified() => {}
                 () = sleep_until(next) => {
                     let due = self.take_due();
                     if !due.is_empty() {
@@ -174,17 +174,18 @@ impl LeaseRenewer {
     /// succeeds.
     fn take_due(&self) -> Vec<(LeaseId, Duration)> {
         let (mut state, now) = (self.state(), Instant::now());
-        let is_due =
-            |tracked: &TrackedLease| tracked.due <= now + tracked.ttl / RENEWALS_PER_TTL / COALESCE_DIVISOR;
+        let is_due = |tracked: &TrackedLease| {
+            tracked.renew_at <= now + tracked.ttl / RENEWALS_PER_TTL / COALESCE_DIVISOR
+        };
         let due = state.leases.iter_mut().filter(|(_, tracked)| is_due(tracked)).take(RENEWALS_MAX);
         let due = due.map(|(id, tracked)| {
-            tracked.due = now + tracked.ttl / RENEWALS_PER_TTL;
+            tracked.renew_at = now + tracked.ttl / RENEWALS_PER_TTL;
             (*id, tracked.ttl)
         });
         let due = due.collect();
         // This is the only place where the task visits all leases. If none is left, the task exits before it sleeps
         // again.
-        state.next_wakeup = state.leases.values().map(|tracked| tracked.due).min().or(state.next_wakeup);
+        state.next_wakeup = state.leases.values().map(|tracked| tracked.renew_at).min().or(state.next_wakeup);
         due
     }
 
@@ -218,8 +219,8 @@ impl LeaseRenewer {
                 state.leases.remove(&id);
             } else {
                 // The TTL counts from when the request was sent, so a late response must not delay the next renewal.
-                tracked.due = tracked
-                    .due
+                tracked.renew_at = tracked
+                    .renew_at
                     .max(Instant::now() + (tracked.ttl / RENEWALS_PER_TTL).saturating_sub(sent_at.elapsed()));
                 // Responses can arrive out of order, so keep the most recently sent renewal.
                 let newer = |before: &Stopwatch| before.elapsed() < sent_at.elapsed();
@@ -229,7 +230,7 @@ impl LeaseRenewer {
             }
         }
         if state.leases.is_empty() {
-            self.changed.notify_one();
+            self.state_changed.notify_one();
         }
     }
 }

@@ -29,7 +29,7 @@ impl KeyWatch {
             if !delay.is_zero() {
                 sleep(delay).await;
             }
-            let _permit = client.lease_renewer().lock_watches.acquire().await;
+            let _permit = client.lease_renewer().lock_watch_permits.acquire().await;
             if let Ok(watcher) = Watcher::start(client.clone(), request).await
                 && wait_for_deletion(watcher).await
             {

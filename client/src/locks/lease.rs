@@ -78,7 +78,7 @@ impl Lease {
     }
 
     /// Returns whether at least half of the TTL remains. Renews the lease first if necessary.
-    pub(crate) async fn ensure_fresh(&self) -> bool {
+    pub(crate) async fn ensure_half_ttl_remains(&self) -> bool {
         if self.remaining() < self.ttl / 2 {
             self.client.lease_renewer().renew(&self.client, vec![(self.id, self.ttl)]).await;
         }
@@ -185,12 +185,28 @@ impl Client {
     #[doc(hidden)]
     pub async fn lease_for(&self, purpose: SessionPurpose, ttl: Duration) -> Result<Lease, CallError> {
         let sent_at = Stopwatch::start(self.config());
-        let id = self.grant_for_instance(Instance(rand::random()), ttl, purpose).await?;
+        let id = self.leases().grant_for_instance(Instance(rand::random()), ttl, purpose).await?;
         let (renewals, renewed) = watch::channel(Some(sent_at));
         self.lease_renewer().register(self, id, ttl, renewals);
         Ok(Lease { client: self.clone(), id, ttl, last_renewal: renewed })
     }
+}
 
+/// Manages leases that this client does not keep alive. Created by [`Client::leases`].
+#[derive(Clone, Copy, Debug)]
+pub struct Leases<'a> {
+    pub(crate) client: &'a Client,
+}
+
+impl Client {
+    /// Returns the handle that manages leases that this client does not keep alive.
+    #[must_use]
+    pub fn leases(&self) -> Leases<'_> {
+        Leases { client: self }
+    }
+}
+
+impl Leases<'_> {
     /// Grants a lease with a TTL of 500 ms to ten years and returns its ID. This client does not keep it alive.
     ///
     /// # Errors
@@ -198,19 +214,24 @@ impl Client {
     /// Returns [`CallError::Rejected`] if a broker rejects the request, for example because `ttl` is out of range or
     /// the cluster has too many leases. Returns [`CallError::TimedOut`] or [`CallError::Unknown`] on a timeout, and
     /// [`CallError::Closed`] if the client is closed.
-    pub async fn grant(&self, ttl: Duration) -> Result<LeaseId, CallError> {
+    pub async fn grant(self, ttl: Duration) -> Result<LeaseId, CallError> {
         self.grant_for_instance(Instance(rand::random()), ttl, SessionPurpose::Lease).await
     }
 
     /// Grants a lease. If `instance` already has a live lease, returns that lease without renewing it.
     pub(crate) async fn grant_for_instance(
-        &self,
+        self,
         instance: Instance,
         ttl: Duration,
         purpose: SessionPurpose,
     ) -> Result<LeaseId, CallError> {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        Ok(self.call(OpenSessionRequest { instance, ttl_ms, purpose, requested_id: None }).await?.id.into())
+        Ok(self
+            .client
+            .call(OpenSessionRequest { instance, ttl_ms, purpose, requested_id: None })
+            .await?
+            .id
+            .into())
     }
 
     /// Revokes any lease or session by its ID. Idempotent.
@@ -221,7 +242,7 @@ impl Client {
     /// closed. On a timeout, returns [`CallError::TimedOut`] if the request was not applied, or [`CallError::Unknown`]
     /// if it may have been. The rejection is [`Rejection::NoSuchLease`](crate::protocol::Rejection::NoSuchLease) if no
     /// lease ever had this ID.
-    pub async fn revoke(&self, lease: LeaseId) -> Result<(), CallError> {
-        self.call(RevokeRequest { session: lease.into() }).await
+    pub async fn revoke(self, lease: LeaseId) -> Result<(), CallError> {
+        self.client.call(RevokeRequest { session: lease.into() }).await
     }
 }

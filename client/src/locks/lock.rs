@@ -41,9 +41,7 @@ use crate::{
         RangeQuery, Rejection, Revision, SessionPurpose, Token, TransactionResult, WatchQuery,
         limits::{LOCK_SLOTS_MAX, NAME_BYTES_MAX},
     },
-    stored::{
-        DecodeError, Namespace, StoredValue as _, is_valid_name, kinds::LOCK_ENTRY, locks::StoredLockEntry,
-    },
+    stored::{DecodeError, StoredValue as _, is_valid_name, kinds::LOCK_ENTRY, locks::StoredLockEntry},
 };
 
 /// Default TTL of a lock.
@@ -62,7 +60,7 @@ pub(super) fn queue_key(name: &str, slots: usize, lease: LeaseId) -> Bytes {
 }
 
 /// Returns the operation that writes the queue entry of a holder.
-pub(super) fn held_entry_op(key: &Bytes, value: Bytes, lease: LeaseId) -> Op {
+pub(super) fn put_holder_entry_op(key: &Bytes, value: Bytes, lease: LeaseId) -> Op {
     put_entry_op(key, &StoredLockEntry { is_held: true, value }, lease)
 }
 
@@ -77,14 +75,19 @@ pub struct LockQueueEntry {
     /// The fencing token, or `None` for a waiter.
     pub token: Option<Token>,
     /// The revision at which the client joined the queue.
-    pub since: Revision,
+    pub enqueued_revision: Revision,
 }
 
 impl LockQueueEntry {
     pub(crate) fn decode(item: &KeyValue) -> Result<Self, DecodeError> {
         let StoredLockEntry { is_held, value } = StoredLockEntry::decode(item)?;
         let lease = item.lease.ok_or_else(|| DecodeError::malformed(&item.key))?;
-        Ok(Self { lease, value, token: is_held.then_some(Token(item.modified.0)), since: item.created })
+        Ok(Self {
+            lease,
+            value,
+            token: is_held.then_some(Token(item.modified.0)),
+            enqueued_revision: item.created,
+        })
     }
 
     /// Decodes a queue key into the lock's name and the entry.
@@ -99,7 +102,7 @@ impl LockQueueEntry {
 #[non_exhaustive]
 pub enum LockError {
     /// Another client holds the lock, and the caller chose not to wait.
-    #[error("{}", held_by(.holders))]
+    #[error("{}", describe_holders(.holders))]
     Held {
         /// The current holders of the lock.
         holders: Vec<LockQueueEntry>,
@@ -172,7 +175,7 @@ fn check_slots(slots: usize) -> Result<(), LockError> {
     if (1..=LOCK_SLOTS_MAX).contains(&slots) { Ok(()) } else { Err(LockError::InvalidSlots) }
 }
 
-fn held_by(holders: &[LockQueueEntry]) -> String {
+fn describe_holders(holders: &[LockQueueEntry]) -> String {
     let one = |holder: &LockQueueEntry| match String::from_utf8_lossy(&holder.value) {
         value if value.is_empty() => format!("lease {}", holder.lease),
         value => value.escape_debug().to_string(),
@@ -234,14 +237,14 @@ impl LockBuilder {
     }
 
     /// Fences all keys, like [`LockBuilder::fence`] with a prefix that every key has. The keys stay fenced after the
-    /// release, until [`Client::remove_fence`] is called with the empty prefix.
+    /// release, until [`Fences::remove`](crate::Fences::remove) is called with the empty prefix.
     pub fn fence_all_keys(mut self) -> Self {
         self.allows_empty_prefix = true;
         self.fence(FenceScope::Prefix(Bytes::new()))
     }
 
-    /// Allows a name that starts with `@`. Features and extensions acquire their [internal locks](Namespace::lock_name)
-    /// this way. Any other holder blocks the feature.
+    /// Allows a name that starts with `@`. Features and extensions acquire their internal locks
+    /// ([`Namespace::lock_name`](crate::stored::Namespace::lock_name)) this way. Any other holder blocks the feature.
     pub fn allow_reserved_name(mut self) -> Self {
         self.allows_reserved_name = true;
         self
@@ -275,7 +278,7 @@ impl LockBuilder {
         let kv = self.client.kv();
         let hold = loop {
             // Request the lease and open the write session concurrently.
-            let (hold, opened) = tokio::join!(self.lease(self.ttl), kv.open_session());
+            let (hold, opened) = tokio::join!(self.grant_lease(self.ttl), kv.open_session());
             match hold.map_err(LockError::from).and_then(|hold| Ok(opened.map(|()| hold)?)) {
                 Err(error) if error.is_outage() && self.wait.is_none() => {}
                 hold => break hold?,
@@ -316,8 +319,7 @@ impl LockBuilder {
         if !self.allows_reserved_name && self.name.starts_with('@') {
             return Err(LockError::ReservedName(self.name.clone()));
         }
-        let lacks_object_name = matches!(Namespace::parse_lock_name(&self.name), Some((_, "")));
-        if !is_valid_name(&self.name) || lacks_object_name {
+        if !is_valid_name(&self.name) {
             return Err(LockError::InvalidName);
         }
         check_slots(self.slots)?;
@@ -330,7 +332,7 @@ impl LockBuilder {
         Ok(())
     }
 
-    async fn lease(&self, ttl: Duration) -> Result<Lease, CallError> {
+    async fn grant_lease(&self, ttl: Duration) -> Result<Lease, CallError> {
         self.client.lease_for(SessionPurpose::Lock, ttl).await
     }
 
@@ -340,9 +342,9 @@ impl LockBuilder {
         loop {
             let attempt = async {
                 for old in leases.waiter.iter().chain([&leases.holder]).map(Lease::id).collect::<Vec<_>>() {
-                    self.client.revoke(old).await?;
+                    self.client.leases().revoke(old).await?;
                 }
-                self.lease(self.ttl).await
+                self.grant_lease(self.ttl).await
             };
             match attempt.await {
                 Err(error) if error.is_outage() => {}
@@ -362,7 +364,7 @@ impl LockBuilder {
         waiter_ttl: Duration,
     ) -> Result<LockGrant, LockError> {
         let grant = self.wait_for_turn(kv, leases, waiter_ttl).await?;
-        if leases.holder.ensure_fresh().await { Ok(grant) } else { Err(LockError::Lost) }
+        if leases.holder.ensure_half_ttl_remains().await { Ok(grant) } else { Err(LockError::Lost) }
     }
 
     async fn wait_for_turn(
@@ -385,7 +387,8 @@ impl LockBuilder {
         if response.failed_compare.is_none() {
             return Ok(grant(response));
         }
-        let waiter = if waiter_ttl < self.ttl { waiter.insert(self.lease(waiter_ttl).await?) } else { hold };
+        let waiter =
+            if waiter_ttl < self.ttl { waiter.insert(self.grant_lease(waiter_ttl).await?) } else { hold };
         let joined =
             kv.transact(enqueue_txn(&queue, &KeyRange::prefix(same_slots), claim(false, waiter))).await?;
         if joined.failed_compare.is_some() {
@@ -395,11 +398,11 @@ impl LockBuilder {
         }
         let since = joined.revision;
         let position = QueuePosition { kv, queue, enqueued_revision: since, slots: self.slots };
-        let mut blocker = position.blocker().await?;
+        let mut blocker = position.blocking_entries().await?;
         loop {
             let is_free = match blocker {
                 Some(_) if self.wait == Some(Duration::ZERO) => {
-                    return Err(LockError::Held { holders: self.client.holders(&self.name).await? });
+                    return Err(LockError::Held { holders: self.client.locks().holders(&self.name).await? });
                 }
                 Some(blocker) => tokio::select! {
                     biased;
@@ -410,20 +413,20 @@ impl LockBuilder {
                 None => true,
             };
             if !is_free && self.slots > 1 {
-                blocker = position.blocker().await?;
+                blocker = position.blocking_entries().await?;
                 continue;
             }
             let is_still_queued = Compare::Created(KeyRange::One(key.clone()), CompareOp::Equal, since);
             let mut granting = self.acquire_txn(is_still_queued, hold, claim(true, hold));
             if !is_free {
                 // With one slot, the transaction itself checks whether an earlier entry remains.
-                granting = granting.when(position.is_first());
+                granting = granting.when(position.first_in_queue_compare());
             }
             let granted = kv.transact(granting).await?;
             match granted.failed_compare {
                 None => return Ok(grant(granted)),
                 Some(FailedCompare { compare: 0, .. }) => return Err(LockError::Lost),
-                Some(_) => blocker = position.blocker().await?,
+                Some(_) => blocker = position.blocking_entries().await?,
             }
         }
     }
@@ -436,7 +439,7 @@ impl LockBuilder {
     }
 
     async fn into_lock(self, kv: Kv, lease: Lease, grant: LockGrant) -> Result<Lock, LockError> {
-        let LockGrant { key, token, end } = grant;
+        let LockGrant { key, token, log_end_offset: end } = grant;
         if !self.scopes.is_empty() {
             self.client.add_scoped_token(token, self.scopes).await?;
         }
@@ -486,12 +489,12 @@ fn parse_slots(read: &TransactionResult, at: usize) -> Option<usize> {
 struct LockGrant {
     key: Bytes,
     token: Token,
-    end: Offset,
+    log_end_offset: Offset,
 }
 
 impl LockGrant {
     fn from_response(key: Bytes, done: &TransactionResult) -> Self {
-        Self { key, token: Token(done.revision.0), end: done.end }
+        Self { key, token: Token(done.revision.0), log_end_offset: done.end }
     }
 }
 
@@ -518,7 +521,7 @@ struct QueuePosition<'a> {
 
 impl QueuePosition<'_> {
     /// Returns a compare that holds if this waiter is first in the lock's queue.
-    fn is_first(&self) -> Compare {
+    fn first_in_queue_compare(&self) -> Compare {
         Compare::Created(self.queue.clone(), CompareOp::Greater, Revision(self.enqueued_revision.0 - 1))
     }
 
@@ -553,7 +556,7 @@ impl QueuePosition<'_> {
     }
 
     /// Returns the entries to wait for, or `None` if a slot is free.
-    async fn blocker(&self) -> Result<Option<BlockingEntries>, LockError> {
+    async fn blocking_entries(&self) -> Result<Option<BlockingEntries>, LockError> {
         let queue = self.kv.all(RangeQuery::new(self.queue.clone()).keys_only()).await?;
         let before = queue.page.items.into_iter().filter(|item| item.created < self.enqueued_revision);
         let (before, at): (Vec<_>, _) = (before.collect(), queue.revision);
@@ -681,55 +684,5 @@ impl Client {
             allows_reserved_name: false,
             allows_empty_prefix: false,
         }
-    }
-
-    /// Returns the holders and waiters of a lock, in queue order.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
-    /// [`KvError::Decode`] if an entry cannot be decoded.
-    pub async fn lock_entries(&self, lock: &str) -> Result<Vec<LockQueueEntry>, KvError> {
-        self.lock_entries_at(lock, None).await
-    }
-
-    /// Returns the holders and waiters of a lock at a revision.
-    pub(crate) async fn lock_entries_at(
-        &self,
-        lock: &str,
-        at: Option<Revision>,
-    ) -> Result<Vec<LockQueueEntry>, KvError> {
-        let query = RangeQuery { at, ..RangeQuery::new(LOCK_ENTRY.range(lock)) };
-        let queue = self.kv().all(query).await?;
-        let mut all: Vec<_> =
-            queue.page.items.iter().map(LockQueueEntry::decode).collect::<Result<_, _>>()?;
-        all.sort_by_key(|entry| entry.since);
-        Ok(all)
-    }
-
-    /// Returns the holders of a lock.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
-    /// [`KvError::Decode`] if an entry cannot be decoded.
-    pub async fn holders(&self, lock: &str) -> Result<Vec<LockQueueEntry>, KvError> {
-        let mut all = self.lock_entries(lock).await?;
-        all.retain(|entry| entry.token.is_some());
-        Ok(all)
-    }
-
-    /// Returns the holders of all locks whose names start with `prefix`, each with the name of its lock.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
-    /// [`KvError::Decode`] if an entry cannot be decoded.
-    pub async fn held_locks(&self, prefix: &str) -> Result<Vec<(String, LockQueueEntry)>, KvError> {
-        let entries = self.kv().all(RangeQuery::new(LOCK_ENTRY.names_with_prefix(prefix))).await?.page.items;
-        let mut entries: Vec<_> =
-            entries.iter().map(LockQueueEntry::decode_with_name).collect::<Result<_, _>>()?;
-        entries.retain(|(_, entry)| entry.token.is_some());
-        Ok(entries)
     }
 }

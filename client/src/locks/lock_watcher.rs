@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    client::Client,
+    Locks,
     keys::{
         kv::KvError,
         watch::{WatchEvent, Watcher},
@@ -53,7 +53,7 @@ impl LockChange {
     }
 }
 
-/// An ordered stream of changes to all locks, created by [`Client::watch_locks`]. Intended for monitoring: if the
+/// An ordered stream of changes to all locks, created by [`Locks::watch_all`]. Intended for monitoring: if the
 /// reader falls behind a compaction, the compacted changes are skipped.
 #[derive(Debug)]
 pub struct LockChangeWatcher {
@@ -85,21 +85,21 @@ impl LockChangeWatcher {
     }
 }
 
-impl Client {
+impl Locks<'_> {
     /// Returns all locks that have a holder or a waiter, by name. The entries of each lock are in queue order.
     ///
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
     /// [`KvError::Decode`] if an entry cannot be decoded.
-    pub async fn locks(&self) -> Result<BTreeMap<String, Vec<LockQueueEntry>>, KvError> {
-        let queues = self.kv().all(RangeQuery::new(LOCK_ENTRY.all())).await?;
+    pub async fn list(self) -> Result<BTreeMap<String, Vec<LockQueueEntry>>, KvError> {
+        let queues = self.client.kv().all(RangeQuery::new(LOCK_ENTRY.all())).await?;
         let mut locks = BTreeMap::<_, Vec<_>>::new();
         for item in &queues.page.items {
             let (lock, entry) = LockQueueEntry::decode_with_name(item)?;
             locks.entry(lock).or_default().push(entry);
         }
-        locks.values_mut().for_each(|entries| entries.sort_by_key(|entry| entry.since));
+        locks.values_mut().for_each(|entries| entries.sort_by_key(|entry| entry.enqueued_revision));
         Ok(locks)
     }
 
@@ -109,8 +109,8 @@ impl Client {
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond in time, if the client is closed, or if it has reached
     /// its limit of open watches and tails. The watcher itself reports later rejections.
-    pub async fn watch_locks(&self) -> Result<LockChangeWatcher, KvError> {
-        let watcher = self.kv().watch(WatchQuery::new(LOCK_ENTRY.all()).with_previous()).await?;
+    pub async fn watch_all(self) -> Result<LockChangeWatcher, KvError> {
+        let watcher = self.client.kv().watch(WatchQuery::new(LOCK_ENTRY.all()).with_previous()).await?;
         Ok(LockChangeWatcher { watcher, is_in_snapshot: false })
     }
 }

@@ -14,6 +14,7 @@ pub(crate) mod keep_alive;
 mod key_watch;
 pub(crate) mod lease;
 pub(crate) mod lock;
+pub(crate) mod lock_admin;
 pub(crate) mod lock_watcher;
 pub(crate) mod shared_lease;
 pub(crate) mod stale_holder_reports;

@@ -21,7 +21,7 @@ use tokio::{
 
 use super::{
     key_watch::KeyWatch,
-    lock::{held_entry_op, queue_key},
+    lock::{put_holder_entry_op, queue_key},
 };
 use crate::{
     CallError, Client, Compare, CompareOp, KeyRange, Kv, KvError, Lease, LeaseValidity, Op, Transaction,
@@ -45,14 +45,14 @@ struct SharedLease {
     lease: Lease,
     kv: Kv,
     /// The number of locks that have used this lease.
-    uses: AtomicU64,
+    use_count: AtomicU64,
     /// Set when a write had an unknown outcome. The lease then gets no further locks, so that it ends and takes any
     /// stray key with it.
     is_retired: AtomicBool,
 }
 
 impl SharedLeases {
-    async fn get(&self, client: &Client, ttl: Duration) -> Result<Arc<SharedLease>, CallError> {
+    async fn get_or_grant(&self, client: &Client, ttl: Duration) -> Result<Arc<SharedLease>, CallError> {
         let slot = {
             let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             // Remove the slots that nobody uses, in case each call has another TTL.
@@ -68,8 +68,8 @@ impl SharedLeases {
             return Ok(shared);
         }
         let lease = client.lease_for(SessionPurpose::Lock, ttl).await?;
-        let (uses, is_retired) = Default::default();
-        let shared = Arc::new(SharedLease { lease, kv: client.kv(), uses, is_retired });
+        let (use_count, is_retired) = Default::default();
+        let shared = Arc::new(SharedLease { lease, kv: client.kv(), use_count, is_retired });
         *slot = Arc::downgrade(&shared);
         client.spawn(|_| keep_while_used(Arc::clone(&shared)));
         Ok(shared)
@@ -78,7 +78,7 @@ impl SharedLeases {
 
 async fn keep_while_used(shared: Arc<SharedLease>) {
     let mut uses = None;
-    while uses.replace(shared.uses.load(Ordering::Relaxed)) != uses
+    while uses.replace(shared.use_count.load(Ordering::Relaxed)) != uses
         && !shared.is_retired.load(Ordering::Relaxed)
     {
         if timeout(IDLE_TIMEOUT, shared.lease.ended()).await.is_ok() {
@@ -98,12 +98,12 @@ pub struct SharedLeaseLock {
     token: Token,
     key_watch: Option<KeyWatch>,
     /// What the release writes besides deleting the key, or `None` once the lock is released.
-    undo: Option<Vec<Op>>,
+    undo_ops: Option<Vec<Op>>,
 }
 
 impl SharedLeaseLock {
     /// Commits `txn` and acquires the lock `name`, or does neither. The release applies `undo`, unless
-    /// [`keep_write`](Self::keep_write) was called or the lock is lost. Cancel safe. `value` describes the holder.
+    /// [`clear_undo_ops`](Self::clear_undo_ops) was called or the lock is lost. Cancel safe. `value` describes the holder.
     ///
     /// Returns `None` if the name is invalid, the lock is not free, a compare of `txn` fails, or a request fails. A
     /// write with an unknown outcome is undone in the background.
@@ -119,32 +119,33 @@ impl SharedLeaseLock {
             return None;
         }
 
-        let shared = timeout(client.config().request_timeout, client.shared_leases().get(client, ttl));
+        let shared =
+            timeout(client.config().request_timeout, client.shared_leases().get_or_grant(client, ttl));
         let shared = shared.await.ok()?.ok()?;
-        let number = format!("{:x}", shared.uses.fetch_add(1, Ordering::Relaxed));
+        let number = format!("{:x}", shared.use_count.fetch_add(1, Ordering::Relaxed));
         let key = Bytes::from([&queue_key(name, 1, shared.lease.id()), number.as_bytes()].concat());
         let txn = txn
             .when(Compare::Version(LOCK_ENTRY.range(name), CompareOp::Equal, 0))
-            .then(held_entry_op(&key, value, shared.lease.id()));
-        let lock = Self { shared, key, token: Token(0), key_watch: None, undo: Some(undo) };
+            .then(put_holder_entry_op(&key, value, shared.lease.id()));
+        let lock = Self { shared, key, token: Token(0), key_watch: None, undo_ops: Some(undo) };
         // The task outlives a cancelled caller, so that the release follows the write. Closing the client waits for it.
         let (acquired, receiver) = oneshot::channel();
         client.track_pending_revoke(false);
         client.spawn(|client| async move {
-            drop(acquired.send(lock.commit(txn).await));
+            drop(acquired.send(lock.commit_acquisition(txn).await));
             client.track_pending_revoke(true);
         });
         receiver.await.ok()?
     }
 
     /// Commits the transaction that writes the key, and returns the lock if it is now held.
-    async fn commit(mut self, txn: Transaction) -> Option<Self> {
+    async fn commit_acquisition(mut self, txn: Transaction) -> Option<Self> {
         match self.shared.kv.transact(txn).await {
             Ok(done) if done.failed_compare.is_none() => {
                 self.token = Token(done.revision.0);
                 self.key_watch =
                     Some(KeyWatch::start(self.kv().client(), self.key.clone(), self.token, WATCH_DELAY));
-                return self.shared.lease.ensure_fresh().await.then_some(self);
+                return self.shared.lease.ensure_half_ttl_remains().await.then_some(self);
             }
             Err(error) if error.rejection().is_none() => {
                 self.shared.is_retired.store(true, Ordering::Relaxed);
@@ -177,8 +178,8 @@ impl SharedLeaseLock {
     }
 
     /// Makes the release keep what was written with the acquisition.
-    pub fn keep_write(&mut self) {
-        self.undo.iter_mut().for_each(Vec::clear);
+    pub fn clear_undo_ops(&mut self) {
+        self.undo_ops.iter_mut().for_each(Vec::clear);
     }
 
     /// Returns the operation that releases the lock. Call [`mark_released`](Self::mark_released) once it is committed.
@@ -190,11 +191,11 @@ impl SharedLeaseLock {
 
     /// Notes that [`release_op`](Self::release_op) is committed, so that dropping the lock writes nothing.
     pub fn mark_released(&mut self) {
-        self.undo = None;
+        self.undo_ops = None;
     }
 
     fn release_txn(&self) -> Option<Transaction> {
-        let undo = self.undo.as_ref()?.iter().cloned();
+        let undo = self.undo_ops.as_ref()?.iter().cloned();
         Some(undo.fold(self.transaction().then(self.release_op()), Transaction::then))
     }
 

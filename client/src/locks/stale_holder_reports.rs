@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::{
+    Locks,
     client::{Client, REVOKE_TIMEOUT},
     core::{NotAppliedError, Transaction},
     error::{AppendError, CallError},
@@ -25,7 +26,7 @@ use crate::{
 /// held the lock: see [`Kv::set_retention`](crate::Kv::set_retention).
 const REPORT_TTL: Duration = Duration::from_secs(3600);
 
-/// A former lock holder that still tried to write. Returned by [`Client::stale_holders`].
+/// A former lock holder that still tried to write. Returned by [`Locks::stale_holders`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StaleLockHolder {
@@ -37,7 +38,7 @@ pub struct StaleLockHolder {
     pub at_ms: i64,
 }
 
-impl Client {
+impl Locks<'_> {
     /// Returns the former holders of a lock whose writes to its fenced scope were rejected in the last hour. A former
     /// holder is missing if it lost its connection before it could report the rejection.
     ///
@@ -45,8 +46,8 @@ impl Client {
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
     /// [`KvError::Decode`] if an entry cannot be decoded.
-    pub async fn stale_holders(&self, lock: &str) -> Result<Vec<StaleLockHolder>, KvError> {
-        let reports = self.kv().all(RangeQuery::new(REJECTED_WRITE.all())).await?;
+    pub async fn stale_holders(self, lock: &str) -> Result<Vec<StaleLockHolder>, KvError> {
+        let reports = self.client.kv().all(RangeQuery::new(REJECTED_WRITE.all())).await?;
         let mut all = Vec::new();
         for report in &reports.page.items {
             let token = stale_token(report).ok_or_else(|| DecodeError::malformed(&report.key))?;
@@ -64,13 +65,15 @@ impl Client {
     }
 
     /// Returns the holder that acquired the lock with this fencing token, unless that revision is compacted.
-    async fn holder_of_token(&self, lock: &str, token: Token) -> Result<Option<LockQueueEntry>, KvError> {
-        match self.lock_entries_at(lock, Some(Revision(token.0))).await {
+    async fn holder_of_token(self, lock: &str, token: Token) -> Result<Option<LockQueueEntry>, KvError> {
+        match self.entries_at(lock, Some(Revision(token.0))).await {
             Err(KvError::Read(CallError::Rejected(Rejection::Compacted { .. }))) => Ok(None),
             known => Ok(known?.into_iter().find(|entry| entry.token == Some(token))),
         }
     }
+}
 
+impl Client {
     /// Writes a report if a write was rejected because its fencing token is stale.
     pub(crate) async fn report_if_fenced(&self, error: &AppendError) {
         if let AppendError::Failed(NotAppliedError::Rejected(Rejection::FencingTokenRequired {
@@ -88,14 +91,16 @@ impl Client {
 
     async fn write_stale_report(&self, attempt: &RejectedWriteReport) -> Result<(), KvError> {
         let scope = attempt.scope.clone();
-        let tokens =
-            self.command(|reply| DriverCommand::GetTokens { scope, reply }).await.ok_or(CallError::Closed)?;
+        let tokens = self
+            .send_command(|reply| DriverCommand::GetTokens { scope, reply })
+            .await
+            .ok_or(CallError::Closed)?;
         for token in tokens.into_iter().filter(|token| *token <= attempt.needed) {
             let key = REJECTED_WRITE.key(&format!("{:016x}", token.0));
             if self.kv().get(key.clone()).await?.is_some() {
                 continue;
             }
-            let session = self.session(REPORT_TTL).open().await?;
+            let session = self.anonymous_producer(REPORT_TTL).open().await?;
             let report = Op::put(key.clone(), attempt.encode()).with_lease(session.initial_state().id);
             session.transact(Transaction::new().when(Compare::absent(key)).then(report)).await?;
         }

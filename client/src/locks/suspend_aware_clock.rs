@@ -10,26 +10,26 @@ use crate::config::Config;
 /// clocks of other machines keep running.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stopwatch {
-    started: Instant,
+    started_at: Instant,
     /// The start time on the boot-time clock, which keeps running during a system suspend. `None` in simulated time.
     started_since_boot: Option<Duration>,
 }
 
 impl Stopwatch {
     pub(crate) fn start(config: &Config) -> Self {
-        let is_real = !config.is_virtual();
-        Self { started: Instant::now(), started_since_boot: is_real.then(time_since_boot) }
+        let is_real = !config.uses_virtual_time();
+        Self { started_at: Instant::now(), started_since_boot: is_real.then(time_since_boot) }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
         let by_boot =
             self.started_since_boot.map_or(Duration::ZERO, |begin| time_since_boot().saturating_sub(begin));
-        self.started.elapsed().max(by_boot)
+        self.started_at.elapsed().max(by_boot)
     }
 
     /// Returns how much of the elapsed time the machine was suspended.
-    pub(crate) fn suspended(&self) -> Duration {
-        self.elapsed().saturating_sub(self.started.elapsed())
+    pub(crate) fn time_suspended(&self) -> Duration {
+        self.elapsed().saturating_sub(self.started_at.elapsed())
     }
 }
 

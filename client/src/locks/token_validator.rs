@@ -73,7 +73,7 @@ pub enum TokenValidatorError {
 #[derive(Debug)]
 pub struct TokenValidator {
     path: PathBuf,
-    lock: File,
+    lock_file: File,
     /// The token that this process has fsynced itself. A token that it only read from the file might not survive a
     /// power failure.
     fsynced_token: Option<Token>,
@@ -89,7 +89,7 @@ impl TokenValidator {
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, TokenValidatorError> {
         let path = path.into();
         match File::create(with_suffix(&path, ".lock")) {
-            Ok(lock) => Ok(Self { path, lock, fsynced_token: None }),
+            Ok(lock_file) => Ok(Self { path, lock_file, fsynced_token: None }),
             Err(source) => Err(TokenValidatorError::File { path, source }),
         }
     }
@@ -113,7 +113,7 @@ impl TokenValidator {
     ) -> Result<ExclusiveAccessGuard<'_>, TokenValidatorError> {
         let (path, start) = (&self.path, Instant::now());
         let failed = |source| TokenValidatorError::File { path: path.clone(), source };
-        while let Err(error) = self.lock.try_lock() {
+        while let Err(error) = self.lock_file.try_lock() {
             match error {
                 TryLockError::Error(source) => return Err(failed(source)),
                 TryLockError::WouldBlock if start.elapsed() >= timeout => {
@@ -122,12 +122,12 @@ impl TokenValidator {
                 TryLockError::WouldBlock => sleep(LOCK_RETRY_INTERVAL),
             }
         }
-        let admission = ExclusiveAccessGuard(&self.lock);
-        match read(path).map_err(failed)? {
+        let admission = ExclusiveAccessGuard(&self.lock_file);
+        match read_token(path).map_err(failed)? {
             Some(highest) if highest > token => return Err(TokenValidatorError::Stale { token, highest }),
             Some(highest) if highest == token && self.fsynced_token == Some(token) => {}
             _ => {
-                write(path, token).map_err(failed)?;
+                write_token_atomically(path, token).map_err(failed)?;
                 self.fsynced_token = Some(token);
             }
         }
@@ -148,7 +148,7 @@ impl Drop for ExclusiveAccessGuard<'_> {
     }
 }
 
-fn read(path: &Path) -> io::Result<Option<Token>> {
+fn read_token(path: &Path) -> io::Result<Option<Token>> {
     let text = match fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         text => text?,
@@ -158,7 +158,7 @@ fn read(path: &Path) -> io::Result<Option<Token>> {
 }
 
 /// Writes the token so that after a crash the file holds either the old token or the new one.
-fn write(path: &Path, token: Token) -> io::Result<()> {
+fn write_token_atomically(path: &Path, token: Token) -> io::Result<()> {
     let new = with_suffix(path, ".new");
     let mut file = File::create(&new)?;
     writeln!(file, "{token}")?;

@@ -29,12 +29,12 @@ struct ErrorsByPath {
 
 impl AttemptErrors {
     pub(crate) fn record_direct(&self, error: BrokerConnectionError) {
-        self.errors().direct = Some(error).filter(|error| !is_silence(error));
+        self.errors().direct = Some(error).filter(|error| !is_no_response_error(error));
     }
 
     /// Records an error of a relayed path, unless it only says that nothing responded.
     pub(crate) fn record_relay(&self, error: BrokerConnectionError) {
-        if !is_silence(&error) && error.failure_kind() != ConnectFailureKind::Unreachable {
+        if !is_no_response_error(&error) && error.failure_kind() != ConnectFailureKind::Unreachable {
             self.errors().relay = Some(error);
         }
     }
@@ -44,7 +44,7 @@ impl AttemptErrors {
     }
 
     /// Returns the error of the whole attempt to connect to `address`.
-    pub(crate) fn take(&self, address: &str) -> BrokerConnectionError {
+    pub(crate) fn take_combined_error(&self, address: &str) -> BrokerConnectionError {
         use BrokerConnectionError::{NoResponse, TcpFallback, Unreachable};
         let ErrorsByPath { direct, relay, tcp } = mem::take(&mut *self.errors());
         match (relay, direct.unwrap_or_else(|| NoResponse { address: address.to_owned() }), tcp) {
@@ -62,7 +62,7 @@ impl AttemptErrors {
     }
 }
 
-fn is_silence(error: &BrokerConnectionError) -> bool {
+fn is_no_response_error(error: &BrokerConnectionError) -> bool {
     matches!(error, BrokerConnectionError::Connection(ConnectionError::TimedOut))
 }
 
@@ -94,7 +94,7 @@ mod tests {
                 errors.record_direct(BrokerConnectionError::Unreachable { address, source });
             }
             tcp.into_iter().for_each(|kind| errors.record_tcp(kind.into()));
-            assert_eq!(errors.take(address).to_string(), expected);
+            assert_eq!(errors.take_combined_error(address).to_string(), expected);
         }
     }
 }

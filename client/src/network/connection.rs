@@ -175,7 +175,7 @@ impl ClientTransport {
     /// Returns the QUIC endpoints that have been opened.
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         match self {
-            Self::Quic(connector) => connector.endpoints.opened(),
+            Self::Quic(connector) => connector.endpoints.open_endpoints(),
             #[cfg(feature = "test-transport")]
             Self::Simulated(_) => Vec::new(),
         }
@@ -222,7 +222,7 @@ impl ConnectionTask {
         tokio::select! {
             biased;
             result = Box::pin(self.serve_connection(connector, connection, &tls, relay)) => result,
-            error = tunnel.failed() => Err(error),
+            error = tunnel.wait_for_failure() => Err(error),
         }
     }
 
@@ -236,7 +236,7 @@ impl ConnectionTask {
         let Destination { broker, ref address, .. } = self.destination;
         let (control, responses, hello) = self.exchange_hellos(&connection).await?;
         if let Some(dir) = &connector.dev_dir {
-            dev_cluster_mismatch::check(dir, broker, address)?;
+            dev_cluster_mismatch::check_broker_runs_from(dir, broker, address)?;
         }
         let advertised =
             hello.members.iter().find(|member| member.id == broker && member.address != *address);
@@ -260,13 +260,13 @@ impl ConnectionTask {
         let connected = ConnectionEvent::Connected { broker, connection_id, hello, handle, relay };
         let _gone = self.events.send(connected).await;
         tokio::select! {
-            result = write(control, control_rx) => result,
-            result = self.read(&connection, responses) => result,
+            result = write_frames(control, control_rx) => result,
+            result = self.read_responses(&connection, responses) => result,
             result = self.serve_requests(&connection, requests_rx) => result,
             result = self.serve_requests(&connection, bulk_rx) => result,
             result = self.watch_credentials(connector, &connection, tls, since) => result,
             () = direct_path, if is_relayed => Err(BrokerConnectionError::DirectPathFound),
-            () = silent_path::replace(self, connector, &connection) => Err(BrokerConnectionError::PathFailed),
+            () = silent_path::replace_when_silent(self, connector, &connection) => Err(BrokerConnectionError::PathFailed),
         }
     }
 
@@ -280,8 +280,8 @@ impl ConnectionTask {
         let (mut send, recv) = connection.open_bi().await?;
         start_stream(&mut send, StreamKind::Requests, first).await?;
         tokio::select! {
-            result = write(send, frames) => result,
-            result = self.read(connection, FrameReader::new(recv)) => result,
+            result = write_frames(send, frames) => result,
+            result = self.read_responses(connection, FrameReader::new(recv)) => result,
         }
     }
 
@@ -319,7 +319,7 @@ impl ConnectionTask {
         let hello = encode_client_hello(&self.hello).map_err(BrokerConnectionError::Hello)?;
         start_stream(&mut control, StreamKind::Control, hello).await?;
         let mut responses = FrameReader::new(recv);
-        let hello = responses.next().await?.server_hello().map_err(BrokerConnectionError::Hello)?;
+        let hello = responses.next().await?.into_server_hello().map_err(BrokerConnectionError::Hello)?;
         Ok((control, responses, hello))
     }
 
@@ -342,7 +342,7 @@ impl ConnectionTask {
             if !is_stable || Arc::ptr_eq(&now, original) {
                 continue;
             }
-            if !now.trusts(self.destination.broker, connection, since) {
+            if !now.trusts_broker(self.destination.broker, connection, since) {
                 return Err(BrokerConnectionError::Distrusted { broker: self.destination.broker });
             }
             let handshake = Box::pin(async {
@@ -375,7 +375,7 @@ impl ConnectionTask {
         }
     }
 
-    async fn read(
+    async fn read_responses(
         &self,
         connection: &Connection,
         mut frames: FrameReader,
@@ -393,7 +393,7 @@ impl ConnectionTask {
                     }
                 }
             };
-            let (id, response) = frame.response()?;
+            let (id, response) = frame.into_response()?;
             let _gone = self
                 .events
                 .send(ConnectionEvent::Response { broker, connection_id, id, response, permit: None })
@@ -413,7 +413,7 @@ async fn start_stream(
 }
 
 /// Writes queued frames to a stream, and coalesces those that are ready together.
-async fn write(
+async fn write_frames(
     mut send: SendStream,
     mut frames: mpsc::Receiver<Frame>,
 ) -> Result<Infallible, BrokerConnectionError> {
@@ -461,11 +461,11 @@ pub(crate) struct SubscriptionTask {
     pub(crate) broker: BrokerId,
     pub(crate) connection_id: u64,
     pub(crate) id: RequestId,
-    pub(crate) subscribe: Frame,
+    pub(crate) subscribe_frame: Frame,
     pub(crate) source: StreamSource,
     /// Flow-control permits for unconsumed deliveries. The stream is not read while none is free, except for its
     /// first response: the core would take the delay for a failure of the broker.
-    pub(crate) permits: Arc<Semaphore>,
+    pub(crate) delivery_permits: Arc<Semaphore>,
     pub(crate) events: mpsc::Sender<ConnectionEvent>,
 }
 
@@ -475,7 +475,7 @@ impl SubscriptionTask {
         let (broker, connection_id, id, events) =
             (self.broker, self.connection_id, self.id, self.events.clone());
         let result = match self.source.clone() {
-            StreamSource::Quic(connection) => self.read(connection).await,
+            StreamSource::Quic(connection) => self.forward_frames(connection).await,
             #[cfg(feature = "test-transport")]
             StreamSource::Simulated(test_connection) => self.read_simulated(test_connection).await,
         };
@@ -485,19 +485,19 @@ impl SubscriptionTask {
         let _gone = events.send(ConnectionEvent::StreamClosed { broker, connection_id, id }).await;
     }
 
-    async fn read(self, connection: Connection) -> Result<(), BrokerConnectionError> {
+    async fn forward_frames(self, connection: Connection) -> Result<(), BrokerConnectionError> {
         let (mut send, recv) = connection.open_bi().await?;
-        start_stream(&mut send, StreamKind::Subscription, self.subscribe).await?;
+        start_stream(&mut send, StreamKind::Subscription, self.subscribe_frame).await?;
         let mut frames = FrameReader::new(recv);
         let mut permit = None;
         loop {
-            let (id, response) = frames.next().await?.response()?;
+            let (id, response) = frames.next().await?.into_response()?;
             let (broker, connection_id) = (self.broker, self.connection_id);
             let response = ConnectionEvent::Response { broker, connection_id, id, response, permit };
             if self.events.send(response).await.is_err() {
                 return Ok(());
             }
-            let Ok(next) = Arc::clone(&self.permits).acquire_owned().await else { return Ok(()) };
+            let Ok(next) = Arc::clone(&self.delivery_permits).acquire_owned().await else { return Ok(()) };
             permit = Some(next);
         }
     }
@@ -507,9 +507,9 @@ impl SubscriptionTask {
         self,
         test_connection: Arc<dyn TestConnection>,
     ) -> Result<(), BrokerConnectionError> {
-        let Self { broker, connection_id, id, subscribe, permits, events, .. } = self;
+        let Self { broker, connection_id, id, subscribe_frame, delivery_permits, events, .. } = self;
         let (sender, mut inbound) = mpsc::unbounded_channel();
-        test_connection.subscribe(id, subscribe, sender);
+        test_connection.subscribe(id, subscribe_frame, sender);
         let guard = SubscriptionGuard { connection: test_connection, id };
         let mut permit = None;
         loop {
@@ -521,7 +521,7 @@ impl SubscriptionTask {
             if events.send(response).await.is_err() {
                 return Ok(());
             }
-            let Ok(next) = Arc::clone(&permits).acquire_owned().await else { return Ok(()) };
+            let Ok(next) = Arc::clone(&delivery_permits).acquire_owned().await else { return Ok(()) };
             permit = Some(next);
         }
     }

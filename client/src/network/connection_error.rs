@@ -280,7 +280,7 @@ impl BrokerConnectionError {
         };
         let (address, certificate, source) = (address.to_owned(), certificate.to_path_buf(), cause.clone());
         match cause {
-            ConnectionError::TransportError(error) => match alert(error.code) {
+            ConnectionError::TransportError(error) => match tls_alert_number(error.code) {
                 Some(alert::UNKNOWN_CA | alert::DECRYPT_ERROR) => {
                     Self::WrongCluster { address, cluster, source }
                 }
@@ -294,7 +294,7 @@ impl BrokerConnectionError {
                 },
                 _ => Self::Connection(source),
             },
-            ConnectionError::ConnectionClosed(close) => match alert(close.error_code) {
+            ConnectionError::ConnectionClosed(close) => match tls_alert_number(close.error_code) {
                 Some(alert::NO_APPLICATION_PROTOCOL) => Self::WrongProtocol { address, source },
                 Some(found) if alert::CERTIFICATES.contains(&found) => {
                     let problem = CertificateProblem::from_message(&String::from_utf8_lossy(&close.reason));
@@ -385,7 +385,7 @@ fn problem_suffix(problem: Option<CertificateProblem>) -> String {
     problem.map_or_else(String::new, |problem| format!(": {problem}"))
 }
 
-fn alert(code: impl Into<u64>) -> Option<u64> {
+fn tls_alert_number(code: impl Into<u64>) -> Option<u64> {
     code.into().checked_sub(CRYPTO_ERROR).filter(|alert| *alert <= u64::from(u8::MAX))
 }
 
@@ -412,7 +412,7 @@ mod tests {
     use super::*;
 
     /// Returns the error that a client reports when a broker closes the connection with this code.
-    fn closed(code: VarInt) -> BrokerConnectionError {
+    fn error_for_close_code(code: VarInt) -> BrokerConnectionError {
         let close = ApplicationClose { error_code: code, reason: "".into() };
         let lost =
             BrokerConnectionError::Read(ReadError::ConnectionLost(ConnectionError::ApplicationClosed(close)));
@@ -435,7 +435,7 @@ mod tests {
             ),
             (CloseCode::Hello, "the broker at db1:7400 rejected this client", ConnectFailureKind::Permanent),
         ] {
-            let cause = closed(code.code());
+            let cause = error_for_close_code(code.code());
             assert!(cause.to_string().starts_with(expected), "{code:?}: {cause}");
             assert_eq!(cause.failure_kind(), outlook, "{code:?}");
         }

@@ -74,7 +74,7 @@ pub(crate) struct Connector {
     settings: QuicSettings,
     is_tcp_only: bool,
     /// The configured address, if there is only one.
-    sole_address: Option<String>,
+    sole_bootstrap_address: Option<String>,
     resolver: DnsResolver,
     history: Mutex<PathHistory>,
 }
@@ -106,7 +106,7 @@ impl Connector {
             cluster: config.cluster,
             settings: QuicSettings { mtu: config.mtu, congestion_control: config.congestion_control },
             is_tcp_only: config.tcp_only,
-            sole_address: config.sole_address().map(str::to_owned),
+            sole_bootstrap_address: config.sole_bootstrap_address().map(str::to_owned),
             resolver: DnsResolver::default(),
             history: Mutex::default(),
         }
@@ -119,15 +119,15 @@ impl Connector {
         tls: &Arc<LoadedCredentials>,
         events: &mpsc::Sender<ConnectionEvent>,
     ) -> Result<Path, BrokerConnectionError> {
-        let replacement = self.history().replacements.remove(&destination.broker);
+        let replacement = self.history().replacement_paths.remove(&destination.broker);
         let path = match replacement {
             Some((path, used)) if Arc::ptr_eq(&used, tls) && path.connection.close_reason().is_none() => path,
             _ if self.is_tcp_only => {
                 let path =
                     Box::pin(self.connect_relayed(destination, &[CarrierKind::Tcp], tls, events)).await;
-                path.ok_or_else(|| destination.errors.take(&destination.address))?
+                path.ok_or_else(|| destination.errors.take_combined_error(&destination.address))?
             }
-            _ => self.race(destination, tls, events).await?,
+            _ => self.race_paths(destination, tls, events).await?,
         };
         self.history().on_connected(destination.broker, path.tunnel.is_none());
         Ok(path)
@@ -139,7 +139,7 @@ impl Connector {
         if self.is_tcp_only {
             return std::future::pending().await;
         }
-        let was_silent = self.history().silent.remove(&broker);
+        let was_silent = self.history().silent_brokers.remove(&broker);
         let mut interval = if was_silent { PROBE_INTERVAL_AFTER_SILENCE } else { PROBE_INTERVAL_MIN };
         loop {
             sleep(interval).await;
@@ -148,7 +148,7 @@ impl Connector {
                 addresses.iter().map(|address| self.connect_direct(broker, address, &tls)).collect();
             if let Ok(connection) = address::first_success(probes).await {
                 self.history()
-                    .replacements
+                    .replacement_paths
                     .insert(broker, (Path { connection, tunnel: None }, Arc::clone(&tls)));
                 return;
             }
@@ -168,7 +168,7 @@ impl Connector {
         let tls = self.credentials.reload().await;
         let any_path = async {
             sleep(RELAY_DELAY + TCP_CONNECT_ROUND_TRIPS * round_trip).await;
-            self.race(destination, &tls, events).await
+            self.race_paths(destination, &tls, events).await
         };
         let path = tokio::select! {
             biased;
@@ -179,8 +179,8 @@ impl Connector {
         let is_needed = is_silent();
         if is_needed {
             let mut history = self.history();
-            history.silent.insert(destination.broker);
-            history.replacements.insert(destination.broker, (path, tls));
+            history.silent_brokers.insert(destination.broker);
+            history.replacement_paths.insert(destination.broker, (path, tls));
         }
         is_needed
     }
@@ -195,7 +195,7 @@ impl Connector {
         error.classify(broker, address, self.cluster, &self.credentials.files().cert)
     }
 
-    async fn race(
+    async fn race_paths(
         &self,
         destination: &Destination,
         tls: &LoadedCredentials,
@@ -222,7 +222,7 @@ impl Connector {
             biased;
             Ok(connection) = direct => Ok(Path { connection, tunnel: None }),
             Some(path) = Box::pin(self.connect_relayed(destination, carriers, tls, events)) => Ok(path),
-            else => Err(errors.take(address)),
+            else => Err(errors.take_combined_error(address)),
         }
     }
 
@@ -243,8 +243,12 @@ impl Connector {
     ) -> Result<Connection, BrokerConnectionError> {
         let name = server_name(broker);
         let connected = self.dial(address, |resolved| {
-            let mut config = tls.config.clone();
-            config.transport_config(quic::config(QuicEndpointRole::Client, self.settings, resolved));
+            let mut config = tls.broker_config.clone();
+            config.transport_config(quic::direct_transport_config(
+                QuicEndpointRole::Client,
+                self.settings,
+                resolved,
+            ));
             self.endpoints.connect(config, resolved, &name)
         });
         connected.await.map_err(|error| self.classify(error, broker, address))
@@ -259,7 +263,8 @@ impl Connector {
         events: &mpsc::Sender<ConnectionEvent>,
     ) -> Option<Path> {
         let routes = self.history().take_routes(destination, carriers);
-        let balanced = routes.iter().filter(|route| self.sole_address.as_ref() == Some(&route.address));
+        let balanced =
+            routes.iter().filter(|route| self.sole_bootstrap_address.as_ref() == Some(&route.address));
         let repeats = std::iter::repeat_n(balanced, SOLE_ADDRESS_TRIES - 1).flatten();
         let attempts: Vec<_> = routes
             .iter()
@@ -273,14 +278,14 @@ impl Connector {
             destination.errors.record_relay(BrokerConnectionError::NoResponseToRelay { address, broker });
         }
         let relayed = async {
-            let config = TunnelLayer::Relayed.configure(tls.config.clone(), self.settings);
+            let config = TunnelLayer::Relayed.configure(tls.broker_config.clone(), self.settings);
             let (mut tunnel, connecting) =
                 Tunnel::connect(carrier, route.clone(), destination.broker, config)?;
             self.endpoints.retire(tunnel.endpoint.clone());
             tokio::select! {
                 biased;
                 connected = connecting => Ok(Path { connection: connected?, tunnel: Some(tunnel) }),
-                error = tunnel.failed() => Err(error),
+                error = tunnel.wait_for_failure() => Err(error),
             }
         };
         match relayed.await {
@@ -342,8 +347,9 @@ impl Connector {
     ) -> Result<Carrier, BrokerConnectionError> {
         let mut carrier = self.open_carrier(route, tls).await?;
         let failed = |source| BrokerConnectionError::from_carrier(route.address.clone(), source);
-        carrier.writer.message(&RelayRequest { broker }).await.map_err(failed)?;
-        let RelayResponse { relay, members, rejection } = carrier.reader.message().await.map_err(failed)?;
+        carrier.writer.write_message(&RelayRequest { broker }).await.map_err(failed)?;
+        let RelayResponse { relay, members, rejection } =
+            carrier.reader.read_message().await.map_err(failed)?;
         let Some(source) = rejection else { return Ok(carrier) };
         let _gone = events.send(ConnectionEvent::Members(members)).await;
         Err(BrokerConnectionError::RelayRejected { address: route.address.clone(), relay, broker, source })
@@ -358,7 +364,7 @@ impl Connector {
         let failed = |source| BrokerConnectionError::from_carrier(route.address.clone(), source);
         match route.carrier {
             CarrierKind::Quic => {
-                let config = TunnelLayer::Carrier.configure(tls.quic_carrier.clone(), self.settings);
+                let config = TunnelLayer::Carrier.configure(tls.quic_carrier_config.clone(), self.settings);
                 let connect = |resolved| self.endpoints.connect(config.clone(), resolved, &name);
                 let (writer, reader) = self.dial(&route.address, connect).await?.open_bi().await?;
                 Ok(Carrier::new(reader, writer))
@@ -367,7 +373,8 @@ impl Connector {
                 let connect = |resolved| async move { connect_tcp(resolved).await.map_err(failed) };
                 let stream = self.dial(&route.address, connect).await?;
                 let name = ServerName::try_from(name).expect("the name of a cluster is a valid DNS name");
-                let stream = TlsConnector::from(Arc::clone(&tls.tcp_carrier)).connect(name, stream).await;
+                let stream =
+                    TlsConnector::from(Arc::clone(&tls.tcp_carrier_config)).connect(name, stream).await;
                 Ok(Carrier::from_stream(stream.map_err(failed)?))
             }
         }

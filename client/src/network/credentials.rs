@@ -50,9 +50,9 @@ struct ReloadState {
 #[derive(Debug)]
 pub(crate) struct LoadedCredentials {
     /// The configuration for a connection to a broker, direct or relayed.
-    pub(crate) config: quinn::ClientConfig,
-    pub(crate) quic_carrier: quinn::ClientConfig,
-    pub(crate) tcp_carrier: Arc<rustls::ClientConfig>,
+    pub(crate) broker_config: quinn::ClientConfig,
+    pub(crate) quic_carrier_config: quinn::ClientConfig,
+    pub(crate) tcp_carrier_config: Arc<rustls::ClientConfig>,
     verifier: Arc<WebPkiServerVerifier>,
 }
 
@@ -63,7 +63,7 @@ impl Credentials {
     ///
     /// Returns a [`TlsError`] if a file cannot be read, or if its content is invalid.
     pub(crate) fn load(files: &TlsFiles) -> Result<Self, TlsError> {
-        let seen = contents(files);
+        let seen = read_credential_files(files);
         let state = Mutex::new(ReloadState {
             current: Arc::new(LoadedCredentials::load(files)?),
             last_contents: seen,
@@ -89,7 +89,7 @@ impl Credentials {
 
     fn reload_blocking(&self) -> Arc<LoadedCredentials> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = contents(&self.files);
+        let found = read_credential_files(&self.files);
         if state.last_contents != found {
             state.last_contents = found;
             match LoadedCredentials::load(&self.files) {
@@ -108,21 +108,21 @@ impl LoadedCredentials {
     fn load(files: &TlsFiles) -> Result<Self, TlsError> {
         let (base, verifier) = tls::client_config(files)?;
         let [client, carrier] = [ALPN_CLIENT, ALPN_RELAY].map(|protocol| {
-            let mut config = base.clone();
-            config.alpn_protocols = vec![protocol.to_vec()];
-            Arc::new(config)
+            let mut broker_config = base.clone();
+            broker_config.alpn_protocols = vec![protocol.to_vec()];
+            Arc::new(broker_config)
         });
-        let [config, quic_carrier] = [client, Arc::clone(&carrier)].map(|config| {
-            let crypto =
-                QuicClientConfig::try_from(config).expect("the provider has QUIC's initial cipher suite");
+        let [broker_config, quic_carrier_config] = [client, Arc::clone(&carrier)].map(|broker_config| {
+            let crypto = QuicClientConfig::try_from(broker_config)
+                .expect("the provider has QUIC's initial cipher suite");
             quinn::ClientConfig::new(Arc::new(crypto))
         });
-        Ok(Self { config, quic_carrier, tcp_carrier: carrier, verifier })
+        Ok(Self { broker_config, quic_carrier_config, tcp_carrier_config: carrier, verifier })
     }
 
     /// Returns whether the broker's certificate is signed by one of the loaded CAs. Validity is checked as of `since`,
     /// the time when the connection was established.
-    pub(crate) fn trusts(&self, broker: BrokerId, connection: &Connection, since: UnixTime) -> bool {
+    pub(crate) fn trusts_broker(&self, broker: BrokerId, connection: &Connection, since: UnixTime) -> bool {
         let identity = connection.peer_identity();
         let chain = identity.and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
         let name = ServerName::try_from(server_name(broker)).expect("a broker's server name is valid");
@@ -132,6 +132,6 @@ impl LoadedCredentials {
     }
 }
 
-fn contents(files: &TlsFiles) -> CredentialFileContents {
+fn read_credential_files(files: &TlsFiles) -> CredentialFileContents {
     [&files.ca, &files.cert, &files.key].map(|path| fs::read(path).ok())
 }

@@ -26,7 +26,11 @@ pub(crate) fn dev_dir_of_context(context: &Path) -> Option<PathBuf> {
 
 /// Checks that `broker`, which has just responded at `address`, runs from `dir`. Succeeds if this cannot be determined,
 /// because the broker's data is elsewhere or the file system does not support locks.
-pub(crate) fn check(dir: &Path, broker: BrokerId, address: &str) -> Result<(), BrokerConnectionError> {
+pub(crate) fn check_broker_runs_from(
+    dir: &Path,
+    broker: BrokerId,
+    address: &str,
+) -> Result<(), BrokerConnectionError> {
     let data = File::open(dir.join(format!("broker-{broker}")));
     if data.is_ok_and(|data| data.try_lock_shared().is_ok()) {
         return Err(BrokerConnectionError::OtherCopy { address: address.to_owned(), dir: dir.to_path_buf() });

@@ -32,13 +32,13 @@ pub(crate) const DELIVERIES_MAX: usize = 8;
 #[derive(Debug)]
 pub(crate) struct TailDelivery {
     pub(crate) batches: Vec<DeliveredBatch>,
-    pub(crate) names: Vec<(ProducerId, String)>,
+    pub(crate) producer_names: Vec<(ProducerId, String)>,
     /// All records before this offset were delivered or filtered out.
-    pub(crate) next: Offset,
-    pub(crate) end: Offset,
+    pub(crate) next_offset: Offset,
+    pub(crate) end_offset: Offset,
     /// A flow-control permit, released when the application consumes this delivery. Only then does the client read more
     /// from the broker.
-    pub(crate) permit: Option<OwnedSemaphorePermit>,
+    pub(crate) backpressure_permit: Option<OwnedSemaphorePermit>,
 }
 
 /// The changes that the driver passes to a watcher.
@@ -46,7 +46,7 @@ pub(crate) struct TailDelivery {
 pub(crate) struct WatchDelivery {
     pub(crate) changes: WatchBatch,
     /// A flow-control permit, released when the application consumes these changes.
-    pub(crate) permit: Option<OwnedSemaphorePermit>,
+    pub(crate) backpressure_permit: Option<OwnedSemaphorePermit>,
 }
 
 /// The channel to the tail or watcher that consumes a subscription.
@@ -144,7 +144,7 @@ pub(crate) enum DriverCommand {
 /// The driver's reply to [`DriverCommand::Open`].
 #[derive(Debug)]
 pub(crate) struct OpenedProducer {
-    pub(crate) key: LocalProducerId,
+    pub(crate) local_id: LocalProducerId,
     pub(crate) state: protocol::ProducerInfo,
     pub(crate) shared: Arc<SharedProducerState>,
 }

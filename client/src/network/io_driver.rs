@@ -84,12 +84,12 @@ struct BrokerLink {
     errors: Arc<AttemptErrors>,
     handle: Option<ConnectionHandle>,
     task: AbortHandle,
-    streams: BTreeMap<RequestId, AbortHandle>,
+    subscription_tasks: BTreeMap<RequestId, AbortHandle>,
 }
 
 impl Drop for BrokerLink {
     fn drop(&mut self) {
-        self.streams.values().for_each(AbortHandle::abort);
+        self.subscription_tasks.values().for_each(AbortHandle::abort);
         if let Some(handle) = &self.handle {
             handle.close();
         }
@@ -99,25 +99,25 @@ impl Drop for BrokerLink {
 
 #[derive(Debug)]
 struct ActiveSubscription {
-    permits: Arc<Semaphore>,
+    delivery_permits: Arc<Semaphore>,
     sink: SubscriptionSink,
 }
 
 /// Spawns the background task of a client.
-pub(crate) fn start(
+pub(crate) fn spawn_driver(
     config: &Config,
     network: ClientTransport,
     commands: mpsc::Receiver<DriverCommand>,
     dropped: mpsc::UnboundedReceiver<DroppedHandle>,
     health: watch::Sender<ConnectionHealth>,
 ) {
-    let start = Instant::now();
+    let started_at = Instant::now();
     let settings = core::Config::new(config.cluster, config.brokers.clone());
     let (events_tx, connection_events) = mpsc::channel(CONNECTION_EVENTS_MAX);
     let driver = ClientDriver {
-        core: ClientCore::new(settings, config.seed(), MonotonicInstant(0)),
+        core: ClientCore::new(settings, config.random_seed(), MonotonicInstant(0)),
         config: config.clone(),
-        start,
+        started_at,
         suspend_stopwatch: Stopwatch::start(config),
         transport: Arc::new(network),
         hello: ClientHello {
@@ -135,10 +135,10 @@ pub(crate) fn start(
         pending_opens: BTreeMap::new(),
         accumulators: BTreeMap::new(),
         active_producers: BTreeSet::new(),
-        calls: BTreeMap::new(),
+        call_replies: BTreeMap::new(),
         subscriptions: BTreeMap::new(),
         unreported_failure: None,
-        closing_producers: Vec::new(),
+        producer_close_waiters: Vec::new(),
         close_reply: None,
         outage: LeaderOutage::Since(MonotonicInstant(0)),
         stats: ClientStats::default(),
@@ -149,12 +149,12 @@ pub(crate) fn start(
 /// The state of the client's background task.
 ///
 /// Invariants: `links` has an entry for each broker that the core considers connecting or connected. Each entry of
-/// `pending_opens`, `calls` and `subscriptions` belongs to a producer, call or subscription whose final event is still
+/// `pending_opens`, `call_replies` and `subscriptions` belongs to a producer, call or subscription whose final event is still
 /// pending.
 struct ClientDriver {
     core: ClientCore,
     config: Config,
-    start: Instant,
+    started_at: Instant,
     /// Detects system suspends. It is restarted after each suspend that was handled.
     suspend_stopwatch: Stopwatch,
     transport: Arc<ClientTransport>,
@@ -168,12 +168,12 @@ struct ClientDriver {
     /// The producers whose record accumulators changed since the last event-loop iteration or have an open batch. An
     /// iteration skips all other producers.
     active_producers: BTreeSet<LocalProducerId>,
-    calls: BTreeMap<CallId, ReplySender<Result<Response, CallError>>>,
+    call_replies: BTreeMap<CallId, ReplySender<Result<Response, CallError>>>,
     subscriptions: BTreeMap<LocalSubscriptionId, ActiveSubscription>,
     /// The first failure of a closed or dropped producer that the application has not received.
     unreported_failure: Option<AppendError>,
     /// The callers of [`Client::close`](crate::Client::close) that wait until all producers are closed.
-    closing_producers: Vec<ReplySender<Result<(), AppendError>>>,
+    producer_close_waiters: Vec<ReplySender<Result<(), AppendError>>>,
     close_reply: Option<ReplySender<()>>,
     outage: LeaderOutage,
     stats: ClientStats,
@@ -182,7 +182,8 @@ struct ClientDriver {
 impl Drop for ClientDriver {
     /// Runs early only if the runtime shuts down, usually because `main` has returned.
     fn drop(&mut self) {
-        let queued: usize = self.accumulators.values().map(|accumulator| accumulator.waiters.appends()).sum();
+        let queued: usize =
+            self.accumulators.values().map(|accumulator| accumulator.waiters.pending_appends()).sum();
         if queued > 0 {
             warn_visibly!(
                 "the program has ended while {queued} or more appends were in flight, so they may be lost: await \
@@ -199,7 +200,7 @@ impl ClientDriver {
         mut dropped: mpsc::UnboundedReceiver<DroppedHandle>,
         mut connection_events: mpsc::Receiver<ConnectionEvent>,
     ) {
-        let mut timer = pin!(sleep_until(self.start));
+        let mut timer = pin!(sleep_until(self.started_at));
         let (mut orphaned, mut dropped_handles) = (false, Vec::new());
         while self.close_reply.is_none() {
             self.drive_core();
@@ -239,22 +240,22 @@ impl ClientDriver {
     }
 
     fn now(&self) -> MonotonicInstant {
-        MonotonicInstant(0).after(self.start.elapsed())
+        MonotonicInstant(0).after(self.started_at.elapsed())
     }
 
     fn to_monotonic(&self, at: Instant) -> MonotonicInstant {
-        MonotonicInstant(0).after(at.saturating_duration_since(self.start))
+        MonotonicInstant(0).after(at.saturating_duration_since(self.started_at))
     }
 
     fn reset_timer(&self, timer: Pin<&mut Sleep>) {
         // Capping the timeout at an hour is harmless, because the timer is reset in each iteration.
         let at = self.core.next_timeout().min(self.now().after(Duration::from_secs(3600)));
         let at = if let LeaderOutage::Since(since) = self.outage {
-            at.min(since.after(self.warn_after()))
+            at.min(since.after(self.outage_warning_delay()))
         } else {
             at
         };
-        let at = self.start + Duration::from_micros(at.0);
+        let at = self.started_at + Duration::from_micros(at.0);
         if timer.deadline() != at || timer.is_elapsed() {
             timer.reset(at);
         }
@@ -308,33 +309,41 @@ impl ClientDriver {
             DriverCommand::Call { request, target, tokens, deadline, reply } => {
                 let call = self.core.call_to(now, target, request, self.to_monotonic(deadline));
                 self.core.set_call_tokens(call, tokens);
-                self.calls.insert(call, reply);
+                self.call_replies.insert(call, reply);
             }
             DriverCommand::IdempotentTxn { transaction, deadline, reply } => {
                 self.drop_links_after_suspend();
                 let call = self.core.transact_once(now, transaction, self.to_monotonic(deadline));
-                self.calls.insert(call, reply);
+                self.call_replies.insert(call, reply);
             }
             DriverCommand::Tail { from, filter, permits, sink, reply } => {
                 let key = self.core.subscribe_filtered(now, from, filter);
-                self.register_subscription(key, ActiveSubscription { permits, sink }, reply);
+                self.register_subscription(
+                    key,
+                    ActiveSubscription { delivery_permits: permits, sink },
+                    reply,
+                );
             }
             DriverCommand::AwaitOffset { tail, offset } => self.core.await_offset(now, tail, offset),
             DriverCommand::Watch { watch, permits, sink, reply } => {
                 let key = self.core.watch(now, watch);
-                self.register_subscription(key, ActiveSubscription { permits, sink }, reply);
+                self.register_subscription(
+                    key,
+                    ActiveSubscription { delivery_permits: permits, sink },
+                    reply,
+                );
             }
             DriverCommand::AddToken { token, scopes, reply } => {
                 // The token applies only to later writes, so send the accumulated records first.
-                self.for_each_active(|accumulator, core| accumulator.send_open_batch(core, now));
+                self.for_each_active_producer(|accumulator, core| accumulator.send_open_batch(core, now));
                 let _gone = reply.send(self.core.add_token(token, scopes));
             }
             DriverCommand::GetTokens { scope, reply } => _ = reply.send(self.core.tokens(&scope).collect()),
             DriverCommand::Brokers(reply) => _ = reply.send(self.core.brokers().collect()),
             DriverCommand::CloseProducers(reply) => {
                 self.active_producers.extend(self.accumulators.keys());
-                self.for_each_active(|accumulator, core| accumulator.start_closing(core, now));
-                self.closing_producers.push(reply);
+                self.for_each_active_producer(|accumulator, core| accumulator.start_closing(core, now));
+                self.producer_close_waiters.push(reply);
             }
             DriverCommand::Close(reply) => self.close_reply = Some(reply),
         }
@@ -357,7 +366,7 @@ impl ClientDriver {
             DroppedHandle::Producer(key) => {
                 let now = self.now();
                 if let Some(accumulator) = self.accumulators.get_mut(key) {
-                    accumulator.release(&mut self.core, now);
+                    accumulator.mark_producer_dropped(&mut self.core, now);
                     self.active_producers.insert(*key);
                 }
             }
@@ -395,7 +404,7 @@ impl ClientDriver {
             }
             ConnectionEvent::StreamClosed { broker, connection_id: link, id } => {
                 let Some(link) = self.link(broker, link) else { return };
-                link.streams.remove(&id);
+                link.subscription_tasks.remove(&id);
                 self.core.handle_stream_closed(now, broker, id);
             }
             ConnectionEvent::PartialResponse { broker } => self.core.handle_partial_response(now, broker),
@@ -422,7 +431,7 @@ impl ClientDriver {
     /// Drops all connections after a system suspend. The brokers have closed them, but QUIC does not know, because its
     /// clock was suspended too. A write on such a connection would have an unknown outcome.
     fn drop_links_after_suspend(&mut self) {
-        if self.suspend_stopwatch.suspended() > IDLE_TIMEOUT {
+        if self.suspend_stopwatch.time_suspended() > IDLE_TIMEOUT {
             self.suspend_stopwatch = Stopwatch::start(&self.config);
             let brokers: Vec<_> = self.links.keys().copied().collect();
             brokers.into_iter().for_each(|broker| self.drop_connection(broker, BrokerConnectionError::Ended));
@@ -438,7 +447,9 @@ impl ClientDriver {
         loop {
             self.dispatch_events(&mut None);
             let now = self.now();
-            self.for_each_active(|accumulator, core| accumulator.pump(core, now));
+            self.for_each_active_producer(|accumulator, core| {
+                accumulator.drive_batches_and_flushes(core, now);
+            });
             let mut done = true;
             while let Some(transmit) = self.core.poll_transmit() {
                 self.execute_io_action(transmit);
@@ -472,13 +483,13 @@ impl ClientDriver {
             false
         });
         if self.accumulators.is_empty() {
-            for reply in self.closing_producers.drain(..) {
+            for reply in self.producer_close_waiters.drain(..) {
                 let _gone = reply.send(self.unreported_failure.clone().map_or(Ok(()), Err));
             }
         }
     }
 
-    fn for_each_active(&mut self, mut visit: impl FnMut(&mut RecordAccumulator, &mut ClientCore)) {
+    fn for_each_active_producer(&mut self, mut visit: impl FnMut(&mut RecordAccumulator, &mut ClientCore)) {
         for key in &self.active_producers {
             if let Some(accumulator) = self.accumulators.get_mut(key) {
                 visit(accumulator, &mut self.core);
@@ -486,7 +497,7 @@ impl ClientDriver {
         }
     }
 
-    fn warn_after(&self) -> Duration {
+    fn outage_warning_delay(&self) -> Duration {
         WARN_AFTER + self.core.round_trip() * WARN_AFTER_ROUND_TRIPS
     }
 
@@ -501,8 +512,9 @@ impl ClientDriver {
                 LeaderOutage::None
             }
             (LeaderOutage::None, None) => LeaderOutage::Since(now),
-            (LeaderOutage::Since(since), None) if now >= since.after(self.warn_after()) => {
-                let cause = self.health.borrow().link_error().map(|link_error| link_error.to_string());
+            (LeaderOutage::Since(since), None) if now >= since.after(self.outage_warning_delay()) => {
+                let cause =
+                    self.health.borrow().most_serious_link_error().map(|link_error| link_error.to_string());
                 tracing::warn!(target: "sequor_client::outage", cause, "cannot reach a leader");
                 self.stats.outages += 1;
                 LeaderOutage::Reported
@@ -518,7 +530,7 @@ impl ClientDriver {
                 // Either a connection attempt timed out, or an established connection is no longer usable.
                 let timed_out = self.links.remove(&broker).filter(|link| link.handle.is_none());
                 if let Some(link) = timed_out {
-                    self.record_link_error(broker, link.errors.take(&link.address));
+                    self.record_link_error(broker, link.errors.take_combined_error(&link.address));
                 }
             }
             IoAction::Request { broker, id, context, request } => self.send(broker, id, &context, &request),
@@ -526,7 +538,7 @@ impl ClientDriver {
                 self.open_subscription_stream(broker, id, &context, &request);
             }
             IoAction::Unsubscribe { broker, id } => {
-                let stream = self.links.get_mut(&broker).and_then(|link| link.streams.remove(&id));
+                let stream = self.links.get_mut(&broker).and_then(|link| link.subscription_tasks.remove(&id));
                 stream.into_iter().for_each(|stream| stream.abort());
             }
         }
@@ -558,7 +570,7 @@ impl ClientDriver {
                 errors,
                 handle: None,
                 task,
-                streams: BTreeMap::new(),
+                subscription_tasks: BTreeMap::new(),
             },
         );
     }
@@ -569,7 +581,7 @@ impl ClientDriver {
             Ok(frame) => frame,
             // Reject locally what a broker would reject as invalid.
             Err(rejection) => {
-                return self.core.handle_unsendable(now, broker, id, rejection);
+                return self.core.handle_unencodable_request(now, broker, id, rejection);
             }
         };
         let Some(handle) = self.links.get(&broker).and_then(|link| link.handle.as_ref()) else { return };
@@ -577,7 +589,7 @@ impl ClientDriver {
         self.stats.request_bytes += frame.len() as u64;
         let stream = match request.stream() {
             StreamKind::Control => RequestStream::Control,
-            _ if self.core.is_bulk(id) => RequestStream::Bulk,
+            _ if self.core.is_bulk_request(id) => RequestStream::Bulk,
             _ => RequestStream::Requests,
         };
         if !handle.send(frame, stream) {
@@ -596,12 +608,13 @@ impl ClientDriver {
         let frame = match encode_request(id, context, subscribe) {
             Ok(frame) => frame,
             Err(rejection) => {
-                return self.core.handle_unsendable(self.now(), broker, id, rejection);
+                return self.core.handle_unencodable_request(self.now(), broker, id, rejection);
             }
         };
-        let subscription_state = self.core.subscription(id).and_then(|key| self.subscriptions.get(&key));
-        let Some(permits) =
-            subscription_state.map(|subscription_state| Arc::clone(&subscription_state.permits))
+        let subscription_state =
+            self.core.subscription_for_stream(id).and_then(|key| self.subscriptions.get(&key));
+        let Some(delivery_permits) =
+            subscription_state.map(|subscription_state| Arc::clone(&subscription_state.delivery_permits))
         else {
             return;
         };
@@ -612,12 +625,12 @@ impl ClientDriver {
             broker,
             connection_id: link.connection_id,
             id,
-            subscribe: frame,
+            subscribe_frame: frame,
             source,
-            permits,
+            delivery_permits,
             events,
         };
-        link.streams.insert(id, self.config.spawn(task.run()).abort_handle());
+        link.subscription_tasks.insert(id, self.config.spawn(task.run()).abort_handle());
     }
 
     /// Dispatches the client core's events to their receivers. The flow-control `permit` is moved into the tail or
@@ -629,13 +642,13 @@ impl ClientDriver {
     }
 
     fn dispatch_event(&mut self, event: ClientCoreEvent, permit: &mut Option<OwnedSemaphorePermit>) {
-        let link_error = || self.health.borrow().link_error();
+        let link_error = || self.health.borrow().most_serious_link_error();
         match event {
             ClientCoreEvent::Connected { broker } => {
                 tracing::debug!(%broker, "connected");
                 self.stats.connections += 1;
                 self.health.send_modify(|health| {
-                    health.connected = true;
+                    health.has_ever_connected = true;
                     health.link_errors.remove(&broker);
                 });
             }
@@ -644,7 +657,7 @@ impl ClientDriver {
                     this client");
                 self.record_link_error(broker, BrokerConnectionError::Hello(reason));
             }
-            ClientCoreEvent::Opened { producer, state } => self.on_opened(producer, state),
+            ClientCoreEvent::Opened { producer, state } => self.on_producer_opened(producer, state),
             ClientCoreEvent::OpenFailed { producer, reason } => self.on_open_failed(producer, reason),
             ClientCoreEvent::Accepted { producer, first, response } => {
                 if let Some(accumulator) = self.accumulators.get_mut(&producer) {
@@ -667,7 +680,13 @@ impl ClientDriver {
                 if let Some(ActiveSubscription { sink: SubscriptionSink::Log(tail), .. }) =
                     self.subscriptions.get(&subscription)
                 {
-                    let delivered = TailDelivery { batches, names, next, end, permit: permit.take() };
+                    let delivered = TailDelivery {
+                        batches,
+                        producer_names: names,
+                        next_offset: next,
+                        end_offset: end,
+                        backpressure_permit: permit.take(),
+                    };
                     // A tail that was just dropped is released in a later iteration.
                     let _gone = tail.send(Ok(delivered));
                 }
@@ -676,7 +695,8 @@ impl ClientDriver {
                 if let Some(ActiveSubscription { sink: SubscriptionSink::Keys(watcher), .. }) =
                     self.subscriptions.get(&subscription)
                 {
-                    let _gone = watcher.send(Ok(WatchDelivery { changes, permit: permit.take() }));
+                    let _gone =
+                        watcher.send(Ok(WatchDelivery { changes, backpressure_permit: permit.take() }));
                 }
             }
             ClientCoreEvent::SubscriptionEnded { subscription, reason } => {
@@ -700,11 +720,11 @@ impl ClientDriver {
         }
     }
 
-    fn on_opened(&mut self, producer: LocalProducerId, state: protocol::ProducerInfo) {
+    fn on_producer_opened(&mut self, producer: LocalProducerId, state: protocol::ProducerInfo) {
         let Some((mut accumulator, reply)) = self.pending_opens.remove(&producer) else { return };
         let now = self.now();
-        let opened = OpenedProducer { key: producer, state, shared: accumulator.shared() };
-        if reply.send(Ok(opened)).is_err() || !self.closing_producers.is_empty() {
+        let opened = OpenedProducer { local_id: producer, state, shared: accumulator.shared() };
+        if reply.send(Ok(opened)).is_err() || !self.producer_close_waiters.is_empty() {
             accumulator.start_closing(&mut self.core, now);
         }
         self.accumulators.insert(producer, accumulator);
@@ -715,14 +735,14 @@ impl ClientDriver {
         let Some((_, reply)) = self.pending_opens.remove(&producer) else { return };
         let _gone = reply.send(Err(match reason {
             OpenProducerFailure::TimedOut { last } => {
-                OpenProducerError::TimedOut { last, source: self.health.borrow().link_error() }
+                OpenProducerError::TimedOut { last, source: self.health.borrow().most_serious_link_error() }
             }
             reason => OpenProducerError::Failed(reason),
         }));
     }
 
     fn complete_call(&mut self, call: CallId, response: Result<Response, CallError>) {
-        if let Some(reply) = self.calls.remove(&call) {
+        if let Some(reply) = self.call_replies.remove(&call) {
             // The caller may have dropped its future.
             let _gone = reply.send(response);
         }
@@ -733,7 +753,7 @@ impl ClientDriver {
             NotAppliedError::Rejected(rejection) => CallError::Rejected(rejection),
             NotAppliedError::NoSuchBroker { broker } => CallError::NoSuchBroker { broker },
             NotAppliedError::TimedOut { last } => {
-                CallError::TimedOut { last, source: self.health.borrow().link_error() }
+                CallError::TimedOut { last, source: self.health.borrow().most_serious_link_error() }
             }
             NotAppliedError::EarlierBatchFailed => CallError::TimedOut { last: None, source: None },
         }

@@ -31,16 +31,16 @@ const CLOSED_PORT_RELAY_INTERVAL: Duration = Duration::from_secs(5);
 /// What earlier attempts have shown.
 #[derive(Debug, Default)]
 pub(super) struct PathHistory {
-    brokers: BTreeMap<BrokerId, LastPath>,
+    last_path_by_broker: BTreeMap<BrokerId, LastPath>,
     /// Whether any direct connection has succeeded.
-    pub(super) has_direct: bool,
+    pub(super) has_connected_directly: bool,
     /// The route of the latest relayed connection.
     pub(super) last_route: Option<RelayRoute>,
     /// The brokers whose connection was replaced because it fell silent, until the next probes start.
-    pub(super) silent: BTreeSet<BrokerId>,
+    pub(super) silent_brokers: BTreeSet<BrokerId>,
     /// The paths that replace a connection, and their credentials. The next attempt takes such a path, because a load
     /// balancer may route a new one to another broker.
-    pub(super) replacements: BTreeMap<BrokerId, (Path, Arc<LoadedCredentials>)>,
+    pub(super) replacement_paths: BTreeMap<BrokerId, (Path, Arc<LoadedCredentials>)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +56,8 @@ enum LastPath {
 impl PathHistory {
     /// Returns the head start of a direct attempt.
     pub(super) fn relay_delay(&self, destination: &Destination) -> Duration {
-        let was_relayed = self.brokers.get(&destination.broker) == Some(&LastPath::Relayed);
-        if was_relayed || self.last_route.is_some() && !self.has_direct {
+        let was_relayed = self.last_path_by_broker.get(&destination.broker) == Some(&LastPath::Relayed);
+        if was_relayed || self.last_route.is_some() && !self.has_connected_directly {
             Duration::ZERO
         } else if is_loopback(&destination.address) {
             RELAY_DELAY_ON_LOOPBACK
@@ -68,20 +68,20 @@ impl PathHistory {
 
     /// Records that the broker's port is closed, and returns whether to try relays now.
     pub(super) fn on_closed_port(&mut self, broker: BrokerId, now: Instant) -> bool {
-        let (should_relay, pause) = match self.brokers.get(&broker) {
-            _ if !self.has_direct => return true,
+        let (should_relay, pause) = match self.last_path_by_broker.get(&broker) {
+            _ if !self.has_connected_directly => return true,
             Some(LastPath::Relayed) => return true,
             Some(LastPath::Closed { relay_at }) if now < *relay_at => return false,
             Some(LastPath::Direct) => (false, CLOSED_PORT_RELAY_DELAY),
             Some(LastPath::Closed { .. }) | None => (true, CLOSED_PORT_RELAY_INTERVAL),
         };
-        self.brokers.insert(broker, LastPath::Closed { relay_at: now + pause });
+        self.last_path_by_broker.insert(broker, LastPath::Closed { relay_at: now + pause });
         should_relay
     }
 
     pub(super) fn on_connected(&mut self, broker: BrokerId, is_direct: bool) {
-        self.has_direct |= is_direct;
-        self.brokers.insert(broker, if is_direct { LastPath::Direct } else { LastPath::Relayed });
+        self.has_connected_directly |= is_direct;
+        self.last_path_by_broker.insert(broker, if is_direct { LastPath::Direct } else { LastPath::Relayed });
     }
 
     /// Returns the routes to try, in order. The last route is forgotten until it succeeds again, so that a relay that

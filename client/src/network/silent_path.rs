@@ -32,7 +32,7 @@ struct Sample {
 }
 
 impl Sample {
-    fn of(connection: &Connection) -> Self {
+    fn from_connection(connection: &Connection) -> Self {
         let stats = connection.stats();
         Self {
             round_trip: stats.path.rtt,
@@ -46,28 +46,34 @@ impl Sample {
 #[derive(Debug, Default)]
 struct SilenceDetector {
     /// The first sample after the last acknowledgement.
-    acknowledged: Sample,
+    sample_after_last_ack: Sample,
     /// Number of stream frames at the acknowledgement before that.
-    earlier_stream_frames: u64,
+    stream_frames_at_previous_ack: u64,
 }
 
 impl SilenceDetector {
     /// Returns whether the connection is busy, and has sent a packet since its last acknowledgement.
     fn has_unacknowledged_packets(&mut self, now: Sample) -> bool {
-        if now.round_trip != self.acknowledged.round_trip {
-            self.earlier_stream_frames = std::mem::replace(&mut self.acknowledged, now).stream_frames;
+        if now.round_trip != self.sample_after_last_ack.round_trip {
+            self.stream_frames_at_previous_ack =
+                std::mem::replace(&mut self.sample_after_last_ack, now).stream_frames;
         }
         let packets = |sample: Sample| sample.stream_frames + sample.ping_frames;
-        packets(now) > packets(self.acknowledged) && now.stream_frames > self.earlier_stream_frames
+        packets(now) > packets(self.sample_after_last_ack)
+            && now.stream_frames > self.stream_frames_at_previous_ack
     }
 }
 
 /// Completes once the task's broker is reachable on a new path, while `connection` is still silent.
-pub(super) async fn replace(task: &ConnectionTask, connector: &Connector, connection: &Connection) {
+pub(super) async fn replace_when_silent(
+    task: &ConnectionTask,
+    connector: &Connector,
+    connection: &Connection,
+) {
     let is_needed = |health: &ConnectionHealth| health.leader.is_none_or(|id| id == task.destination.broker);
     let (mut health, mut detector) = (task.health.clone(), SilenceDetector::default());
     while health.wait_for(is_needed).await.is_ok() {
-        let sample = Sample::of(connection);
+        let sample = Sample::from_connection(connection);
         if !detector.has_unacknowledged_packets(sample) {
             sleep(SAMPLE_INTERVAL).await;
             continue;

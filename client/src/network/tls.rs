@@ -78,11 +78,11 @@ pub(crate) fn cluster_name(cluster: ClusterId) -> String {
 /// Returns a [`TlsError`] if a file cannot be read, or if its content is invalid.
 pub(crate) fn client_config(files: &TlsFiles) -> Result<(ClientConfig, Arc<WebPkiServerVerifier>), TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates("the CA certificate of the brokers", &files.ca)? {
+    for certificate in load_certificates("the CA certificate of the brokers", &files.ca)? {
         let what = "the CA certificate of the brokers (tls.ca)";
         roots.add(certificate).map_err(|source| TlsError::Invalid { what, source })?;
     }
-    let chain = certificates("the client's certificate", &files.cert)?;
+    let chain = load_certificates("the client's certificate", &files.cert)?;
     let key = PrivateKeyDer::from_pem_file(&files.key).map_err(|source| TlsError::Pem {
         what: "the client's private key",
         path: files.key.clone(),
@@ -102,7 +102,7 @@ pub(crate) fn client_config(files: &TlsFiles) -> Result<(ClientConfig, Arc<WebPk
     Ok((config, verifier))
 }
 
-fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn load_certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let bad = |source| TlsError::Pem { what, path: path.to_path_buf(), source };
     let found = CertificateDer::pem_file_iter(path).map_err(bad)?;
     let certificates = found.collect::<Result<Vec<_>, _>>().map_err(bad)?;

@@ -72,8 +72,8 @@ impl Tunnel {
         config: ClientConfig,
     ) -> Result<(Self, Connecting), BrokerConnectionError> {
         let (received, incoming) = mpsc::channel(INCOMING_DATAGRAMS_MAX);
-        let (outgoing, has_outgoing) = Default::default();
-        let socket = Arc::new(TunnelSocket { outgoing, has_outgoing, incoming: Mutex::new(incoming) });
+        let (outgoing, outgoing_ready) = Default::default();
+        let socket = Arc::new(TunnelSocket { outgoing, outgoing_ready, incoming: Mutex::new(incoming) });
         let endpoint = Endpoint::new_with_abstract_socket(
             quic::endpoint_config(DATAGRAM_BYTES_MAX),
             None,
@@ -87,8 +87,8 @@ impl Tunnel {
         let ((failed, failure), task_endpoint) = (oneshot::channel(), endpoint.clone());
         tokio::spawn(async move {
             let Err(error) = tokio::select! {
-                result = send(&socket, carrier.writer) => result,
-                result = receive(carrier.reader, received) => result,
+                result = send_datagrams(&socket, carrier.writer) => result,
+                result = receive_datagrams(carrier.reader, received) => result,
                 () = task_endpoint.wait_idle() => return,
             };
             let _gone = failed.send(error);
@@ -97,7 +97,7 @@ impl Tunnel {
     }
 
     /// Completes when the carrier fails. QUIC would notice that only after its idle timeout.
-    pub(crate) async fn failed(&mut self) -> BrokerConnectionError {
+    pub(crate) async fn wait_for_failure(&mut self) -> BrokerConnectionError {
         match (&mut self.failure).await {
             Ok(source) => BrokerConnectionError::Tunnel { address: self.route.address.clone(), source },
             // The relayed connection has ended first, and reports its own error.
@@ -106,18 +106,21 @@ impl Tunnel {
     }
 }
 
-async fn send(socket: &TunnelSocket, mut writer: CarrierWriter) -> io::Result<Infallible> {
+async fn send_datagrams(socket: &TunnelSocket, mut writer: CarrierWriter) -> io::Result<Infallible> {
     loop {
-        socket.has_outgoing.notified().await;
-        let OutgoingQueue { batch, blocked } = mem::take(&mut *socket.outgoing());
-        blocked.into_iter().for_each(Waker::wake);
+        socket.outgoing_ready.notified().await;
+        let OutgoingQueue { batch, blocked_sender } = mem::take(&mut *socket.outgoing());
+        blocked_sender.into_iter().for_each(Waker::wake);
         writer.write(batch).await?;
     }
 }
 
-async fn receive(mut reader: CarrierReader, received: mpsc::Sender<Vec<u8>>) -> io::Result<Infallible> {
+async fn receive_datagrams(
+    mut reader: CarrierReader,
+    received: mpsc::Sender<Vec<u8>>,
+) -> io::Result<Infallible> {
     loop {
-        let datagram = reader.datagram().await?.to_vec();
+        let datagram = reader.read_datagram().await?.to_vec();
         received.send(datagram).await.map_err(io::Error::other)?;
     }
 }
@@ -126,7 +129,7 @@ async fn receive(mut reader: CarrierReader, received: mpsc::Sender<Vec<u8>>) -> 
 #[derive(Debug)]
 struct TunnelSocket {
     outgoing: Mutex<OutgoingQueue>,
-    has_outgoing: Notify,
+    outgoing_ready: Notify,
     incoming: Mutex<mpsc::Receiver<Vec<u8>>>,
 }
 
@@ -134,7 +137,7 @@ struct TunnelSocket {
 struct OutgoingQueue {
     batch: FrameBatch,
     /// The connection, if it waits because the batch is full.
-    blocked: Option<Waker>,
+    blocked_sender: Option<Waker>,
 }
 
 impl TunnelSocket {
@@ -154,7 +157,7 @@ impl AsyncUdpSocket for TunnelSocket {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         batch.push(transmit.contents);
-        self.has_outgoing.notify_one();
+        self.outgoing_ready.notify_one();
         Ok(())
     }
 
@@ -165,7 +168,7 @@ impl AsyncUdpSocket for TunnelSocket {
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let mut incoming = self.incoming.lock().unwrap_or_else(PoisonError::into_inner);
-        // A closed tunnel is silent here, because quinn would log an error. `Tunnel::failed` reports it.
+        // A closed tunnel is silent here, because quinn would log an error. `Tunnel::wait_for_failure` reports it.
         let Poll::Ready(Some(datagram)) = incoming.poll_recv(context) else { return Poll::Pending };
         let len = datagram.len();
         buffers[0][..len].copy_from_slice(&datagram);
@@ -188,7 +191,7 @@ impl UdpPoller for QueuePoller {
         if !outgoing.batch.is_full() {
             return Poll::Ready(Ok(()));
         }
-        outgoing.blocked = Some(context.waker().clone());
+        outgoing.blocked_sender = Some(context.waker().clone());
         Poll::Pending
     }
 }

@@ -39,7 +39,7 @@ struct EndpointSet {
 #[derive(Debug)]
 struct CurrentEndpoint {
     endpoint: Endpoint,
-    dialled: BTreeSet<SocketAddr>,
+    dialled_addresses: BTreeSet<SocketAddr>,
 }
 
 impl UdpEndpoints {
@@ -62,8 +62,8 @@ impl UdpEndpoints {
             connected = connecting => Ok(connected?),
             source = probe_unreachable(address) => {
                 // The probe had a new source port, so a new socket would not help.
-                if let Some(current) = self.state().current(address) {
-                    current.dialled.remove(&address);
+                if let Some(current) = self.state().current_for_family(address) {
+                    current.dialled_addresses.remove(&address);
                 }
                 Err(BrokerConnectionError::Unreachable { address, source })
             }
@@ -71,29 +71,30 @@ impl UdpEndpoints {
     }
 
     /// Returns all endpoints that may have connections.
-    pub(crate) fn opened(&self) -> Vec<Endpoint> {
+    pub(crate) fn open_endpoints(&self) -> Vec<Endpoint> {
         let state = self.state();
         let current = state.v4.iter().chain(&state.v6).map(|current| &current.endpoint);
         let retired = state.retired.iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone);
         current.cloned().chain(retired).collect()
     }
 
-    /// Adds an endpoint that gets no new connections to those that [`Self::opened`] returns.
+    /// Adds an endpoint that gets no new connections to those that [`Self::open_endpoints`] returns.
     pub(crate) fn retire(&self, endpoint: Endpoint) {
         self.state().retire(endpoint);
     }
 
     fn endpoint_for(&self, address: SocketAddr) -> io::Result<Endpoint> {
         let mut state = self.state();
-        if let Some(current) = state.current(address)
-            && current.dialled.insert(address)
+        if let Some(current) = state.current_for_family(address)
+            && current.dialled_addresses.insert(address)
         {
             return Ok(current.endpoint.clone());
         }
-        let socket = quic::socket(any_address_for(address))?;
+        let socket = quic::bind_socket(wildcard_address_for(address))?;
         let endpoint = open_endpoint(quic::endpoint_config(self.mtu), socket)?;
-        let new = CurrentEndpoint { endpoint: endpoint.clone(), dialled: BTreeSet::from([address]) };
-        if let Some(old) = state.current(address).replace(new) {
+        let new =
+            CurrentEndpoint { endpoint: endpoint.clone(), dialled_addresses: BTreeSet::from([address]) };
+        if let Some(old) = state.current_for_family(address).replace(new) {
             state.retire(old.endpoint);
         }
         Ok(endpoint)
@@ -105,7 +106,7 @@ impl UdpEndpoints {
 }
 
 impl EndpointSet {
-    fn current(&mut self, address: SocketAddr) -> &mut Option<CurrentEndpoint> {
+    fn current_for_family(&mut self, address: SocketAddr) -> &mut Option<CurrentEndpoint> {
         if address.is_ipv4() { &mut self.v4 } else { &mut self.v6 }
     }
 
@@ -120,7 +121,7 @@ impl EndpointSet {
 }
 
 /// Returns the wildcard address of the same family as `address`, with port 0.
-fn any_address_for(address: SocketAddr) -> SocketAddr {
+fn wildcard_address_for(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -131,7 +132,7 @@ fn any_address_for(address: SocketAddr) -> SocketAddr {
 /// such ICMP errors. QUIC's shared socket does not, and would keep retrying for seconds.
 async fn probe_unreachable(address: SocketAddr) -> io::Error {
     let probe = async {
-        let socket = UdpSocket::bind(any_address_for(address)).await?;
+        let socket = UdpSocket::bind(wildcard_address_for(address)).await?;
         socket.connect(address).await?;
         // Send one byte. No QUIC packet is this short, so a broker ignores it.
         socket.send(&[0]).await?;
@@ -162,6 +163,6 @@ mod tests {
         let [first, other, retry, other_retry] = dialled.each_ref().map(|used| used.local_addr().unwrap());
         assert_eq!((first, retry), (other, other_retry));
         assert_ne!(first, retry);
-        assert_eq!(endpoints.opened().len(), 1, "a replaced socket without connections is released");
+        assert_eq!(endpoints.open_endpoints().len(), 1, "a replaced socket without connections is released");
     }
 }

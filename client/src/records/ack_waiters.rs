@@ -51,20 +51,20 @@ pub(crate) struct WriteWaiter {
     #[allow(dead_code, reason = "held, not read")]
     permits: InFlightPermits,
     /// Number of writes that the producer had submitted before this one.
-    index: u64,
+    write_index: u64,
     /// The first sequence number. `u64::MAX` until one is assigned, so that this waiter sorts last.
-    first: Sequence,
+    first_sequence: Sequence,
     /// Number of sequence numbers.
-    count: u32,
+    sequence_count: u32,
     /// The sub-ranges of this write that already have an outcome, while others are pending.
-    parts: Vec<SequenceRangeOutcome>,
+    partial_outcomes: Vec<SequenceRangeOutcome>,
 }
 
 /// A range of sequence numbers with its outcome.
 #[derive(Debug)]
 struct SequenceRangeOutcome {
-    first: Sequence,
-    count: u32,
+    first_sequence: Sequence,
+    sequence_count: u32,
     outcome: CallerResult,
 }
 
@@ -73,10 +73,10 @@ impl WriteWaiter {
         Self {
             sender: Some(sender),
             permits,
-            index: 0,
-            first: Sequence(u64::MAX),
-            count: 0,
-            parts: Vec::new(),
+            write_index: 0,
+            first_sequence: Sequence(u64::MAX),
+            sequence_count: 0,
+            partial_outcomes: Vec::new(),
         }
     }
 
@@ -98,14 +98,14 @@ impl SequenceRangeOutcome {
         matches!(self.outcome, Ok(_) | Err(AppendError::AlreadyCommitted { .. }))
     }
 
-    fn last(&self) -> Sequence {
-        last(self.first, self.count)
+    fn last_sequence(&self) -> Sequence {
+        last_sequence_of(self.first_sequence, self.sequence_count)
     }
 
     /// Returns the part as a lost range if its records were not written or their outcome is unknown.
-    fn lost(&self) -> Option<LostRecordRange> {
+    fn to_lost_range(&self) -> Option<LostRecordRange> {
         let error = self.outcome.as_ref().err().filter(|_| !self.is_written())?;
-        Some(LostRecordRange { first: self.first, last: self.last(), error: error.clone() })
+        Some(LostRecordRange { first: self.first_sequence, last: self.last_sequence(), error: error.clone() })
     }
 }
 
@@ -114,10 +114,10 @@ impl SequenceRangeOutcome {
 pub(crate) struct WriteWaiters {
     waiters: VecDeque<WriteWaiter>,
     /// Number of writes that were submitted so far.
-    submitted: u64,
+    submitted_writes: u64,
     pub(crate) failures: WriteFailures,
     /// Failures that no caller received.
-    lost: Vec<LostRecordRange>,
+    lost_ranges: Vec<LostRecordRange>,
 }
 
 impl WriteWaiters {
@@ -126,7 +126,7 @@ impl WriteWaiters {
     }
 
     /// Returns the number of pending writes that are not transactions.
-    pub(crate) fn appends(&self) -> usize {
+    pub(crate) fn pending_appends(&self) -> usize {
         self.waiters
             .iter()
             .filter(|waiter| !matches!(waiter.sender, Some(ResultSender::Transaction(_))))
@@ -135,24 +135,24 @@ impl WriteWaiters {
 
     /// Adds a caller that has no sequence numbers yet.
     pub(crate) fn push(&mut self, caller: WriteWaiter) {
-        self.waiters.push_back(WriteWaiter { index: self.submitted, ..caller });
-        self.submitted += 1;
+        self.waiters.push_back(WriteWaiter { write_index: self.submitted_writes, ..caller });
+        self.submitted_writes += 1;
     }
 
     /// Returns the number of writes that were submitted so far.
-    pub(crate) fn submitted(&self) -> u64 {
-        self.submitted
+    pub(crate) fn submitted_writes(&self) -> u64 {
+        self.submitted_writes
     }
 
     /// Returns the number of writes, from the first one on, that all have an outcome.
-    pub(crate) fn completed(&self) -> u64 {
-        self.waiters.front().map_or(self.submitted, |oldest| oldest.index)
+    pub(crate) fn completed_writes(&self) -> u64 {
+        self.waiters.front().map_or(self.submitted_writes, |oldest| oldest.write_index)
     }
 
     /// Fails a write that was not added.
     pub(crate) fn reject(&mut self, caller: WriteWaiter, error: &AppendError) {
-        self.fail(WriteWaiter { index: self.submitted, ..caller }, error);
-        self.submitted += 1;
+        self.fail(WriteWaiter { write_index: self.submitted_writes, ..caller }, error);
+        self.submitted_writes += 1;
     }
 
     /// Sends an error to a caller, and keeps it for the next flush. Returns whether the caller has received it.
@@ -160,9 +160,9 @@ impl WriteWaiters {
         // The caller of a transaction always awaits it, unless it has cancelled the call.
         let is_append = !matches!(caller.sender, Some(ResultSender::Transaction(_)));
         let is_received = caller.notify(Err(error.clone()));
-        self.failures.record(caller.index, error);
+        self.failures.record(caller.write_index, error);
         if is_append && (!is_received || self.failures.is_closing) {
-            self.failures.record_unreported(caller.index, error);
+            self.failures.record_unreported(caller.write_index, error);
         }
         is_received
     }
@@ -179,7 +179,8 @@ impl WriteWaiters {
         match submitted {
             Ok(first) => {
                 for (index, caller) in (0..).zip(self.waiters.range_mut(last)) {
-                    (caller.first, caller.count) = (first.plus(index * u64::from(count)), count);
+                    (caller.first_sequence, caller.sequence_count) =
+                        (first.plus(index * u64::from(count)), count);
                 }
             }
             Err(rejected) => {
@@ -193,16 +194,17 @@ impl WriteWaiters {
     }
 
     /// Returns the index of the waiter whose write contains this sequence number.
-    fn find(&self, sequence: Sequence) -> usize {
-        self.waiters.partition_point(|caller| caller.first.plus(caller.count.into()) <= sequence)
+    fn find_waiter_index(&self, sequence: Sequence) -> usize {
+        self.waiters
+            .partition_point(|caller| caller.first_sequence.plus(caller.sequence_count.into()) <= sequence)
     }
 
     /// Sends a provisional acknowledgement to the callers of a batch that only the leader has stored. The batch stays
     /// in flight until a quorum has it.
     pub(crate) fn handle_leader_ack(&mut self, ack: &AppendAck) {
-        let at = self.find(ack.first_sequence);
+        let at = self.find_waiter_index(ack.first_sequence);
         let Some(caller) = self.waiters.get_mut(at) else { return };
-        match ack.records.cmp(&caller.count) {
+        match ack.records.cmp(&caller.sequence_count) {
             Ordering::Less => {} // the caller waits for the other parts, too
             Ordering::Equal => _ = caller.notify(Ok(ack.clone())),
             Ordering::Greater => {
@@ -214,7 +216,7 @@ impl WriteWaiters {
 
     /// Completes the caller of an applied transaction.
     fn complete_transaction(&mut self, first: Sequence, transacted: TransactionResult) {
-        let caller = self.waiters.remove(self.find(first));
+        let caller = self.waiters.remove(self.find_waiter_index(first));
         if let Some(ResultSender::Transaction(to)) = caller.and_then(|caller| caller.sender) {
             // The caller may have stopped waiting.
             let _gone = to.send(Ok(transacted));
@@ -226,7 +228,7 @@ impl WriteWaiters {
     pub(crate) fn handle_outcome(
         &mut self,
         first: Sequence,
-        count: u32,
+        sequence_count: u32,
         batch_outcome: BatchOutcome,
         connection_error: impl FnOnce() -> Option<Arc<BrokerConnectionError>>,
     ) {
@@ -234,7 +236,7 @@ impl WriteWaiters {
             BatchOutcome::Written(response) => Ok(AppendAck::from_response(first, response)),
             BatchOutcome::TxnCommitted(transacted) => return self.complete_transaction(first, transacted),
             BatchOutcome::AlreadyCommitted => {
-                Err(AppendError::AlreadyCommitted { first, last: last(first, count) })
+                Err(AppendError::AlreadyCommitted { first, last: last_sequence_of(first, sequence_count) })
             }
             BatchOutcome::Failed(NotAppliedError::TimedOut { last }) => {
                 Err(AppendError::TimedOut { last, source: connection_error() })
@@ -242,38 +244,51 @@ impl WriteWaiters {
             BatchOutcome::Failed(error) => Err(AppendError::Failed(error)),
             BatchOutcome::Unknown { last } => Err(AppendError::Unknown { last, source: connection_error() }),
         };
-        let at = self.find(first);
+        let at = self.find_waiter_index(first);
         let Some(caller) = self.waiters.get(at) else { return };
         match outcome {
-            outcome if count <= caller.count => {
-                self.record_part(at, SequenceRangeOutcome { first, count, outcome });
+            outcome if sequence_count <= caller.sequence_count => {
+                self.record_partial_outcome(
+                    at,
+                    SequenceRangeOutcome { first_sequence: first, sequence_count, outcome },
+                );
             }
             // Each record has its own caller.
             Ok(ack) => ack.per_record().for_each(|ack| {
-                self.record_part(
+                self.record_partial_outcome(
                     at,
-                    SequenceRangeOutcome { first: ack.first_sequence, count: 1, outcome: Ok(ack) },
+                    SequenceRangeOutcome {
+                        first_sequence: ack.first_sequence,
+                        sequence_count: 1,
+                        outcome: Ok(ack),
+                    },
                 );
             }),
-            Err(error) => (first.0..).take(count as usize).for_each(|sequence| {
-                self.record_part(
+            Err(error) => (first.0..).take(sequence_count as usize).for_each(|sequence| {
+                self.record_partial_outcome(
                     at,
-                    SequenceRangeOutcome { first: Sequence(sequence), count: 1, outcome: Err(error.clone()) },
+                    SequenceRangeOutcome {
+                        first_sequence: Sequence(sequence),
+                        sequence_count: 1,
+                        outcome: Err(error.clone()),
+                    },
                 );
             }),
         }
     }
 
     /// Records the outcome of all or part of a caller's submission.
-    fn record_part(&mut self, at: usize, part: SequenceRangeOutcome) {
+    fn record_partial_outcome(&mut self, at: usize, part: SequenceRangeOutcome) {
         let caller = &mut self.waiters[at];
-        if part.count == caller.count {
+        if part.sequence_count == caller.sequence_count {
             return self.complete(at, &[part]);
         }
-        caller.parts.push(part);
-        if caller.parts.iter().map(|part| part.count).sum::<u32>() == caller.count {
-            let mut parts = mem::take(&mut caller.parts);
-            parts.sort_by_key(|part| part.first);
+        caller.partial_outcomes.push(part);
+        if caller.partial_outcomes.iter().map(|part| part.sequence_count).sum::<u32>()
+            == caller.sequence_count
+        {
+            let mut parts = mem::take(&mut caller.partial_outcomes);
+            parts.sort_by_key(|part| part.first_sequence);
             self.complete(at, &parts);
         }
     }
@@ -286,7 +301,7 @@ impl WriteWaiters {
                 if !self.fail(caller, &error) {
                     parts
                         .iter()
-                        .filter_map(SequenceRangeOutcome::lost)
+                        .filter_map(SequenceRangeOutcome::to_lost_range)
                         .for_each(|lost| self.record_lost(lost));
                 }
             }
@@ -296,26 +311,26 @@ impl WriteWaiters {
 
     /// Records a failure that no caller received. Merges adjacent ranges.
     fn record_lost(&mut self, lost: LostRecordRange) {
-        let is_full = self.lost.len() >= LOST_RANGES_MAX;
-        match self.lost.last_mut() {
+        let is_full = self.lost_ranges.len() >= LOST_RANGES_MAX;
+        match self.lost_ranges.last_mut() {
             Some(before) if before.last.plus(1) == lost.first => before.last = lost.last,
             // The list of lost records is full because the application does not retrieve it. Drop this entry: the next
             // flush reports a failure anyway.
             _ if is_full => {}
-            _ => self.lost.push(lost),
+            _ => self.lost_ranges.push(lost),
         }
     }
 
     /// Returns and clears the ranges of records that were lost since the last call.
     pub(crate) fn take_lost(&mut self) -> Vec<LostRecordRange> {
-        if !self.lost.is_empty() {
+        if !self.lost_ranges.is_empty() {
             self.failures.take_unreported();
         }
-        mem::take(&mut self.lost)
+        mem::take(&mut self.lost_ranges)
     }
 }
 
-fn last(first: Sequence, count: u32) -> Sequence {
+fn last_sequence_of(first: Sequence, count: u32) -> Sequence {
     first.plus(u64::from(count.max(1)) - 1)
 }
 
@@ -330,7 +345,7 @@ fn combine_outcomes(parts: &[SequenceRangeOutcome]) -> CallerResult {
         return Err(match parts.iter().any(SequenceRangeOutcome::is_written) {
             false => error.clone(),
             true => {
-                let (first, last) = (failed.first, failed.last());
+                let (first, last) = (failed.first_sequence, failed.last_sequence());
                 AppendError::PartlyWritten { first, last, source: Box::new(error.clone()) }
             }
         });
@@ -357,7 +372,10 @@ mod tests {
     use crate::protocol::{AppendResponse, Epoch, Offset};
 
     /// Creates callers with `count` sequence numbers each, starting at 5. Also returns each caller's receiver.
-    fn waiting(callers: usize, count: u32) -> (WriteWaiters, Vec<oneshot::Receiver<CallerResult>>) {
+    fn waiters_with_callers(
+        callers: usize,
+        count: u32,
+    ) -> (WriteWaiters, Vec<oneshot::Receiver<CallerResult>>) {
         let mut all = WriteWaiters::default();
         let received = (0..callers).map(|_| {
             let (sender, received) = oneshot::channel();
@@ -370,7 +388,7 @@ mod tests {
         (all, received)
     }
 
-    fn appended(offset: u64, count: u32) -> AppendResponse {
+    fn append_response(offset: u64, count: u32) -> AppendResponse {
         let (first, end) = (Offset(offset), Offset(offset + u64::from(count)));
         AppendResponse {
             first,
@@ -383,8 +401,8 @@ mod tests {
         }
     }
 
-    fn written(offset: u64, count: u32) -> BatchOutcome {
-        BatchOutcome::Written(appended(offset, count))
+    fn written_outcome(offset: u64, count: u32) -> BatchOutcome {
+        BatchOutcome::Written(append_response(offset, count))
     }
 
     const UNKNOWN: BatchOutcome = BatchOutcome::Unknown { last: None };
@@ -392,7 +410,7 @@ mod tests {
 
     /// Submits sequence numbers 5 to 8 as one batch, and completes it in two parts: 5 to 6 and 7 to 8.
     fn complete_in_two_parts(lower: BatchOutcome, upper: BatchOutcome) -> (CallerResult, WriteWaiters) {
-        let (mut callers, mut received) = waiting(1, 4);
+        let (mut callers, mut received) = waiters_with_callers(1, 4);
         callers.handle_outcome(Sequence(7), 2, upper, || None);
         assert!(received[0].try_recv().is_err(), "the other part has no outcome");
         callers.handle_outcome(Sequence(5), 2, lower, || None);
@@ -401,17 +419,17 @@ mod tests {
 
     #[test]
     fn receipts_of_two_parts_are_merged() {
-        let (received, mut callers) = complete_in_two_parts(written(10, 2), written(30, 2));
+        let (received, mut callers) = complete_in_two_parts(written_outcome(10, 2), written_outcome(30, 2));
         let received = received.unwrap();
         let spans: Vec<_> = received.spans().map(|span| (span.offset.0, span.count)).collect();
         assert_eq!((received.first_sequence, received.last_offset), (Sequence(5), Offset(31)));
         assert_eq!(spans, [(10, 2), (30, 2)]);
-        assert!(callers.failures.take_unflushed().is_none() && callers.lost.is_empty());
+        assert!(callers.failures.take_unflushed().is_none() && callers.lost_ranges.is_empty());
     }
 
     #[test]
     fn partly_written_batch_is_never_reported_as_not_written() {
-        let (received, mut callers) = complete_in_two_parts(written(10, 2), UNKNOWN);
+        let (received, mut callers) = complete_in_two_parts(written_outcome(10, 2), UNKNOWN);
         let Err(AppendError::PartlyWritten { first: Sequence(7), last: Sequence(8), source }) = received
         else {
             panic!("{received:?}");
@@ -419,11 +437,11 @@ mod tests {
         assert!(
             source.outcome().is_unknown()
                 && callers.failures.take_unflushed().is_some()
-                && callers.lost.is_empty()
+                && callers.lost_ranges.is_empty()
         );
         let (received, _) = complete_in_two_parts(BatchOutcome::AlreadyCommitted, UNKNOWN);
         assert!(matches!(received, Err(AppendError::PartlyWritten { .. })), "{received:?}");
-        let (received, _) = complete_in_two_parts(BatchOutcome::AlreadyCommitted, written(30, 2));
+        let (received, _) = complete_in_two_parts(BatchOutcome::AlreadyCommitted, written_outcome(30, 2));
         assert!(
             matches!(received, Err(AppendError::AlreadyCommitted { first: Sequence(5), .. })),
             "{received:?}"
@@ -436,8 +454,8 @@ mod tests {
 
     #[test]
     fn each_record_receives_the_outcome_of_its_part() {
-        let (mut callers, mut received) = waiting(4, 1);
-        callers.handle_outcome(Sequence(6), 2, written(40, 2), || None);
+        let (mut callers, mut received) = waiters_with_callers(4, 1);
+        callers.handle_outcome(Sequence(6), 2, written_outcome(40, 2), || None);
         callers.handle_outcome(Sequence(5), 1, BatchOutcome::AlreadyCommitted, || None);
         drop(received.remove(3));
         callers.handle_outcome(Sequence(8), 1, UNKNOWN, || None);
@@ -445,18 +463,18 @@ mod tests {
         assert!(matches!(received[0].try_recv().unwrap(), Err(AppendError::AlreadyCommitted { .. })));
         assert_eq!(received[1].try_recv().unwrap().unwrap().first_offset, Offset(40));
         assert_eq!(received[2].try_recv().unwrap().unwrap().first_offset, Offset(41));
-        let lost: Vec<_> = callers.lost.iter().map(|lost| (lost.first.0, lost.last.0)).collect();
+        let lost: Vec<_> = callers.lost_ranges.iter().map(|lost| (lost.first.0, lost.last.0)).collect();
         assert_eq!(lost, [(8, 8)], "its caller stopped waiting");
     }
 
     #[test]
     fn accepted_but_uncommitted_records_are_reported_as_lost() {
         for (callers, count) in [(1, 4), (4, 1)] {
-            let (mut callers, mut received) = waiting(callers, count);
-            callers.handle_leader_ack(&AppendAck::from_response(Sequence(5), appended(10, 4)));
+            let (mut callers, mut received) = waiters_with_callers(callers, count);
+            callers.handle_leader_ack(&AppendAck::from_response(Sequence(5), append_response(10, 4)));
             assert!(received.iter_mut().all(|received| received.try_recv().unwrap().is_ok()));
             callers.handle_outcome(Sequence(5), 4, UNKNOWN, || None);
-            let lost: Vec<_> = callers.lost.iter().map(|lost| (lost.first.0, lost.last.0)).collect();
+            let lost: Vec<_> = callers.lost_ranges.iter().map(|lost| (lost.first.0, lost.last.0)).collect();
             assert_eq!(lost, [(5, 8)]);
         }
     }

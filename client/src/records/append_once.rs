@@ -110,7 +110,7 @@ impl Client {
     ) -> Result<AppendOnceResult, AppendOnceError> {
         let (name, mut records) = (name.into(), records.into_iter());
         // Compare before opening the producer, so that a rerun with the wrong records fences no running writer.
-        let known = self.lookup(name.clone()).await?.filter(|known| !known.retired);
+        let known = self.producers().get(name.clone()).await?.filter(|known| !known.retired);
         if let Some(known) = &known {
             skip_written(known, Sequence(0), &mut records)?;
         }

@@ -73,8 +73,8 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// The election uses the [lock](Client::lock) with the same name, so [`Client::observe`] reports the leader. From
-    /// the first election on, the brokers reject all other writers of the name, until [`Client::remove_fence`].
+    /// The election uses the [lock](Client::lock) with the same name, so [`Locks::watch_holder`](crate::Locks::watch_holder) reports the leader. From
+    /// the first election on, the brokers reject all other writers of the name, until [`Fences::remove`](crate::Fences::remove).
     #[doc(alias = "election", alias = "leader")]
     pub fn elected_producer(&self, name: impl Into<String>) -> ElectedProducerBuilder {
         let name = name.into();
@@ -102,7 +102,7 @@ impl ElectedProducerBuilder {
         Self { lock: self.lock.ttl(ttl), ..self }
     }
 
-    /// Sets a description of this candidate, such as its address. [`Client::observe`] reports that of the leader.
+    /// Sets a description of this candidate, such as its address. [`Locks::watch_holder`](crate::Locks::watch_holder) reports that of the leader.
     pub fn value(self, value: impl Into<Bytes>) -> Self {
         Self { lock: self.lock.value(value), ..self }
     }
@@ -174,7 +174,7 @@ impl ElectedProducerBuilder {
     pub async fn campaign(&self) -> Result<ElectedProducer, ElectionError> {
         // The lock would fence the name for good, so look for other writers' aborts first. A failed lookup is ignored,
         // because acquiring the lock waits until the cluster is reachable.
-        if let Ok(Some(existing)) = self.client.lookup(&self.name).await {
+        if let Ok(Some(existing)) = self.client.producers().get(&self.name).await {
             check_no_aborts(&existing)?;
         }
         loop {
@@ -186,7 +186,7 @@ impl ElectedProducerBuilder {
                 }
                 Err(OpenProducerError::TimedOut { last, .. }) if is_outage(last.as_ref()) => {}
                 Err(OpenProducerError::Failed(OpenProducerFailure::Rejected(rejection)))
-                    if is_fencing(&rejection) => {}
+                    if is_fencing_rejection(&rejection) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -272,7 +272,7 @@ impl ElectedProducer {
     pub async fn deposed(&self) {
         tokio::select! {
             biased;
-            () = self.producer.failed() => {}
+            () = self.producer.wait_for_fatal_error() => {}
             () = self.lock.lost() => {}
         }
     }
@@ -312,7 +312,7 @@ impl AppendError {
     #[must_use]
     pub fn is_resolved_by_election(&self) -> bool {
         match self {
-            Self::Failed(NotAppliedError::Rejected(rejection)) => is_fencing(rejection),
+            Self::Failed(NotAppliedError::Rejected(rejection)) => is_fencing_rejection(rejection),
             Self::Fenced { .. }
             | Self::Broken
             | Self::Failed(_)
@@ -334,6 +334,6 @@ fn check_no_aborts(producer: &ProducerInfo) -> Result<(), ElectionError> {
 }
 
 /// Returns whether the brokers rejected a request because its sender is no longer the leader.
-fn is_fencing(rejection: &Rejection) -> bool {
+fn is_fencing_rejection(rejection: &Rejection) -> bool {
     matches!(rejection, Rejection::Fenced { .. } | Rejection::FencingTokenRequired { .. })
 }

@@ -105,18 +105,18 @@ pub(crate) struct ProducerSettings {
 /// [`Client::close`] waits for them.
 #[derive(Debug)]
 pub struct Producer {
-    key: LocalProducerId,
+    local_id: LocalProducerId,
     initial_state: protocol::ProducerInfo,
     shared: Arc<SharedProducerState>,
     /// For an anonymous producer: the session's TTL, and the time since it was opened or last renewed by
     /// [`Producer::is_alive`].
-    session: Option<(Duration, Mutex<Stopwatch>)>,
+    session_ttl_and_age: Option<(Duration, Mutex<Stopwatch>)>,
     client: Client,
     settings: ProducerSettings,
     batch_permits: Arc<Semaphore>,
     byte_permits: Arc<Semaphore>,
     /// A FIFO lock that a call holds while it waits for capacity, so that no later call overtakes it.
-    call_order: tokio::sync::Mutex<()>,
+    call_order_lock: tokio::sync::Mutex<()>,
 }
 
 impl Producer {
@@ -129,15 +129,15 @@ impl Producer {
         settings: ProducerSettings,
     ) -> Self {
         Self {
-            key: opened.key,
+            local_id: opened.local_id,
             initial_state: opened.state,
             shared: opened.shared,
-            session: session.map(|(ttl, opened_at)| (ttl, Mutex::new(opened_at))),
+            session_ttl_and_age: session.map(|(ttl, opened_at)| (ttl, Mutex::new(opened_at))),
             client,
             settings,
             batch_permits: Arc::new(Semaphore::new(settings.in_flight_batches)),
             byte_permits: Arc::new(Semaphore::new(settings.in_flight_bytes)),
-            call_order: tokio::sync::Mutex::default(),
+            call_order_lock: tokio::sync::Mutex::default(),
         }
     }
 
@@ -155,7 +155,7 @@ impl Producer {
     /// 200 ms plus two round trips: at least 128 KiB, and at most the [setting](crate::ProducerBuilder::batch_bytes).
     #[must_use]
     pub fn batch_bytes(&self) -> usize {
-        self.shared.batch_bytes()
+        self.shared.batch_bytes_limit()
     }
 
     /// Returns the producer's epoch.
@@ -179,7 +179,7 @@ impl Producer {
     }
 
     pub(crate) async fn is_alive_within(&self, timeout: Duration) -> Result<bool, CallError> {
-        let Some((ttl, renewed)) = &self.session else { return Ok(true) };
+        let Some((ttl, renewed)) = &self.session_ttl_and_age else { return Ok(true) };
         let renewed = || renewed.lock().unwrap_or_else(PoisonError::into_inner);
         if renewed().elapsed() > *ttl / 3 {
             let sent_at = Stopwatch::start(self.client.config());
@@ -209,7 +209,7 @@ impl Producer {
     }
 
     /// Waits until the producer cannot write any more.
-    pub(crate) async fn failed(&self) {
+    pub(crate) async fn wait_for_fatal_error(&self) {
         self.shared.fatal_error.wait().await;
     }
 
@@ -258,7 +258,7 @@ impl Producer {
         let pushed = records.into_iter().try_for_each(|record| batch.push(&record));
         let error = match pushed {
             Ok(()) => return self.send_batch(batch).await?.await,
-            Err(BatchPushError::Full) => AppendError::BatchTooLarge { fitting: batch.count() },
+            Err(BatchPushError::Full) => AppendError::BatchTooLarge { fitting: batch.record_count() },
             Err(BatchPushError::Record(rejection)) => AppendError::Record(rejection),
         };
         self.submit_records(0, WriteSubmission::Invalid(error)).await?.await
@@ -276,19 +276,19 @@ impl Producer {
     /// [`Producer::append`].
     pub async fn send(&self, record: Record) -> Result<AckFuture, AppendError> {
         let deadline = Instant::now() + self.settings.request_timeout;
-        let _turn = self.take_turn().await;
+        let _turn = self.wait_for_earlier_calls().await;
         let bytes = self.reserve_bytes(in_flight_size(&record)).await?;
-        let slot = self.client.reserve().await.ok_or(AppendError::AlreadyClosed)?;
+        let slot = self.client.reserve_command_slot().await.ok_or(AppendError::AlreadyClosed)?;
         self.check_writable()?;
-        let (command, acknowledgement) = self.command(record, deadline, bytes);
+        let (command, acknowledgement) = self.build_send_command(record, deadline, bytes);
         slot.send(command);
         Ok(acknowledgement)
     }
 
     /// Waits until all earlier calls have queued their writes. tokio's cooperative scheduling must not interrupt this,
     /// because it resumes concurrent calls in another order.
-    async fn take_turn(&self) -> MutexGuard<'_, ()> {
-        unconstrained(self.call_order.lock()).await
+    async fn wait_for_earlier_calls(&self) -> MutexGuard<'_, ()> {
+        unconstrained(self.call_order_lock.lock()).await
     }
 
     /// Like [`Producer::send`], but does not wait for capacity. It is synchronous, so any thread can call it.
@@ -298,19 +298,21 @@ impl Producer {
     /// Returns the record if the producer has no capacity or cannot write any more. Nothing was sent: pass the record
     /// to `send`, which waits or returns the error.
     pub fn try_send(&self, record: Record) -> Result<AckFuture, Record> {
-        let bytes =
-            Arc::clone(&self.byte_permits).try_acquire_many_owned(self.permits(in_flight_size(&record))).ok();
-        let turn = self.call_order.try_lock().ok().filter(|_| !self.shared.fatal_error.initialized());
-        let (Some(_turn), Some(bytes), Some(permit)) = (turn, bytes, self.client.try_reserve()) else {
+        let bytes = Arc::clone(&self.byte_permits)
+            .try_acquire_many_owned(self.permits_for_bytes(in_flight_size(&record)))
+            .ok();
+        let turn = self.call_order_lock.try_lock().ok().filter(|_| !self.shared.fatal_error.initialized());
+        let (Some(_turn), Some(bytes), Some(permit)) = (turn, bytes, self.client.try_reserve_command_slot())
+        else {
             return Err(record);
         };
         let (command, acknowledgement) =
-            self.command(record, Instant::now() + self.settings.request_timeout, bytes);
+            self.build_send_command(record, Instant::now() + self.settings.request_timeout, bytes);
         permit.send(command);
         Ok(acknowledgement)
     }
 
-    fn command(
+    fn build_send_command(
         &self,
         mut record: Record,
         deadline: Instant,
@@ -322,7 +324,7 @@ impl Producer {
         let (reply, outcome) = oneshot::channel();
         let caller = WriteWaiter::new(ResultSender::Append(reply), InFlightPermits { bytes, batch: None });
         let content = WriteSubmission::Record(record);
-        (DriverCommand::Write { producer: self.key, content, deadline, caller }, AckFuture { outcome })
+        (DriverCommand::Write { producer: self.local_id, content, deadline, caller }, AckFuture { outcome })
     }
 
     /// Queues an encoded batch and returns a future for its outcome. Waits only while the limit of bytes or batches in
@@ -333,12 +335,13 @@ impl Producer {
     /// Returns [`AppendError::Empty`] if the batch has no records, and [`AppendError::AlreadyClosed`] if the client is
     /// closed. The returned future reports all other errors: those of [`Producer::append`], and
     /// [`AppendError::PartlyWritten`] if only a part of a resent batch is known to be written.
+    #[doc(hidden)]
     pub async fn send_batch(&self, mut batch: BatchBuilder) -> Result<AckFuture, AppendError> {
         if batch.is_empty() {
             return Err(AppendError::Empty);
         }
         batch.set_default_timestamp(self.client.wall_clock_ms());
-        self.submit_records(batch.bytes(), WriteSubmission::Batch(batch)).await
+        self.submit_records(batch.uncompressed_bytes(), WriteSubmission::Batch(batch)).await
     }
 
     async fn submit_records(&self, bytes: usize, content: WriteSubmission) -> Result<AckFuture, AppendError> {
@@ -369,7 +372,7 @@ impl Producer {
     ) -> Result<TransactionResult, AppendError> {
         transaction.set_default_timestamp(self.client.wall_clock_ms());
         let (reply, outcome) = oneshot::channel();
-        let (bytes, content) = (transaction.bytes(), WriteSubmission::Transaction(transaction));
+        let (bytes, content) = (transaction.estimated_bytes(), WriteSubmission::Transaction(transaction));
         self.submit_batch(bytes, content, deadline, ResultSender::Transaction(reply)).await?;
         outcome.await.unwrap_or(Err(AppendError::Closed))
     }
@@ -383,7 +386,7 @@ impl Producer {
         response: ResultSender,
     ) -> Result<(), AppendError> {
         unconstrained(async {
-            let _turn = self.take_turn().await;
+            let _turn = self.wait_for_earlier_calls().await;
             let batch = Arc::clone(&self.batch_permits).acquire_owned().await.ok();
             let caller = WriteWaiter::new(
                 response,
@@ -391,11 +394,11 @@ impl Producer {
             );
             let slot = self
                 .client
-                .reserve()
+                .reserve_command_slot()
                 .await
                 .filter(|_| !matches!(self.shared.fatal_error.get(), Some(AppendError::AlreadyClosed)));
             slot.ok_or(AppendError::AlreadyClosed)?.send(DriverCommand::Write {
-                producer: self.key,
+                producer: self.local_id,
                 content,
                 deadline,
                 caller,
@@ -407,12 +410,12 @@ impl Producer {
 
     async fn reserve_bytes(&self, bytes: usize) -> Result<OwnedSemaphorePermit, AppendError> {
         Arc::clone(&self.byte_permits)
-            .acquire_many_owned(self.permits(bytes))
+            .acquire_many_owned(self.permits_for_bytes(bytes))
             .await
             .map_err(|_| AppendError::AlreadyClosed)
     }
 
-    fn permits(&self, bytes: usize) -> u32 {
+    fn permits_for_bytes(&self, bytes: usize) -> u32 {
         u32::try_from(bytes.min(self.settings.in_flight_bytes)).expect("in_flight_bytes is at most a GiB")
     }
 
@@ -423,8 +426,8 @@ impl Producer {
     ///
     /// Returns [`AppendError::Closed`] if the client is closed.
     pub async fn take_lost(&self) -> Result<Vec<LostRecordRange>, AppendError> {
-        let command = |reply| DriverCommand::TakeLost { producer: self.key, reply };
-        self.client.command(command).await.ok_or(AppendError::Closed)
+        let command = |reply| DriverCommand::TakeLost { producer: self.local_id, reply };
+        self.client.send_command(command).await.ok_or(AppendError::Closed)
     }
 
     /// Sends all queued records, and waits until every earlier write has an outcome.
@@ -436,14 +439,14 @@ impl Producer {
     /// Once the producer cannot write any more, every flush returns that error. Any other error goes to one flush only,
     /// so tasks that share a producer must await their own acknowledgements.
     pub async fn flush(&self) -> Result<(), AppendError> {
-        drop(self.take_turn().await);
-        let command = |reply| DriverCommand::Flush { producer: self.key, reply };
-        self.client.command(command).await.unwrap_or(Err(AppendError::Closed))
+        drop(self.wait_for_earlier_calls().await);
+        let command = |reply| DriverCommand::Flush { producer: self.local_id, reply };
+        self.client.send_command(command).await.unwrap_or(Err(AppendError::Closed))
     }
 }
 
 impl Drop for Producer {
     fn drop(&mut self) {
-        self.client.release(DroppedHandle::Producer(self.key));
+        self.client.notify_handle_dropped(DroppedHandle::Producer(self.local_id));
     }
 }

@@ -39,12 +39,12 @@ impl Client {
     /// Each record is written once, across retries and leader changes. After the session has expired, the brokers
     /// reject its writes with [`SessionExpired`](crate::protocol::Rejection::SessionExpired), and later calls return
     /// [`AppendError::Broken`](crate::AppendError::Broken): open a new one.
-    pub fn session(&self, ttl: Duration) -> ProducerBuilder {
+    pub fn anonymous_producer(&self, ttl: Duration) -> ProducerBuilder {
         ProducerBuilder::new(self.clone(), ProducerIdentity::Session(ttl))
     }
 }
 
-/// Configures and opens a [`Producer`]. Created by [`Client::producer`] or [`Client::session`].
+/// Configures and opens a [`Producer`]. Created by [`Client::producer`] or [`Client::anonymous_producer`].
 #[derive(Debug)]
 #[must_use = "nothing happens before `open`"]
 pub struct ProducerBuilder {
@@ -76,7 +76,7 @@ impl ProducerBuilder {
     /// Use this if a sequence number identifies something outside the log, such as a table row: the program can then
     /// resume without knowing the outcome of its last records. Opening fails if `from` would leave a gap.
     pub fn from_sequence(mut self, from: Sequence) -> Self {
-        self.options.from = Some(from);
+        self.options.first_sequence = Some(from);
         self
     }
 
@@ -161,7 +161,7 @@ impl ProducerBuilder {
             ProducerIdentity::Name(_) => None,
         };
         let command = |reply| DriverCommand::Open { identity, options, deadline: until, limits, reply };
-        let opened = client.command(command).await.ok_or(OpenProducerError::Closed)??;
+        let opened = client.send_command(command).await.ok_or(OpenProducerError::Closed)??;
         Ok(Producer::new(client, opened, session, settings))
     }
 }

@@ -38,7 +38,7 @@ pub(crate) struct BatchLimits {
 
 impl BatchLimits {
     /// Returns an empty batch of at most `bytes_max` bytes.
-    fn batch(&self, bytes_max: usize) -> BatchBuilder {
+    fn new_batch(&self, bytes_max: usize) -> BatchBuilder {
         BatchBuilder::with_limits(self.batch_records, bytes_max).with_codec(self.codec)
     }
 }
@@ -48,13 +48,13 @@ impl BatchLimits {
 pub(crate) struct SharedProducerState {
     /// The error of all later writes, once the producer cannot write any more.
     pub(crate) fatal_error: SetOnce<AppendError>,
-    batch_bytes: AtomicUsize,
+    batch_bytes_limit: AtomicUsize,
 }
 
 impl SharedProducerState {
     /// Returns the current size limit of a batch, in bytes.
-    pub(crate) fn batch_bytes(&self) -> usize {
-        self.batch_bytes.load(Ordering::Relaxed)
+    pub(crate) fn batch_bytes_limit(&self) -> usize {
+        self.batch_bytes_limit.load(Ordering::Relaxed)
     }
 }
 
@@ -75,33 +75,33 @@ pub(crate) enum WriteSubmission {
 /// are in the client core.
 #[derive(Debug)]
 pub(crate) struct RecordAccumulator {
-    key: LocalProducerId,
+    local_id: LocalProducerId,
     limits: BatchLimits,
     sequence_mode: SequenceMode,
     shared: Arc<SharedProducerState>,
     open_batch: BatchBuilder,
     /// The deadline of the first record in the open batch.
-    deadline: MonotonicInstant,
+    open_batch_deadline: MonotonicInstant,
     pub(crate) waiters: WriteWaiters,
     /// Whether the producer was dropped. The accumulator is removed once all callers have their outcome.
-    released: bool,
+    is_producer_dropped: bool,
 }
 
 impl RecordAccumulator {
-    pub(crate) fn new(key: LocalProducerId, limits: BatchLimits, sequence_mode: SequenceMode) -> Self {
+    pub(crate) fn new(local_id: LocalProducerId, limits: BatchLimits, sequence_mode: SequenceMode) -> Self {
         let batch_bytes = limits.batch_bytes.min(INITIAL_BATCH_BYTES);
         Self {
-            key,
+            local_id,
             limits,
             sequence_mode,
             shared: Arc::new(SharedProducerState {
                 fatal_error: SetOnce::new(),
-                batch_bytes: batch_bytes.into(),
+                batch_bytes_limit: batch_bytes.into(),
             }),
-            open_batch: limits.batch(batch_bytes),
-            deadline: MonotonicInstant::NEVER,
+            open_batch: limits.new_batch(batch_bytes),
+            open_batch_deadline: MonotonicInstant::NEVER,
             waiters: WriteWaiters::default(),
-            released: false,
+            is_producer_dropped: false,
         }
     }
 
@@ -128,11 +128,11 @@ impl RecordAccumulator {
             }
             WriteSubmission::Batch(batch) => {
                 self.send_open_batch(core, now);
-                (batch.count() as u32, core.append(now, self.key, batch, deadline))
+                (batch.record_count() as u32, core.append(now, self.local_id, batch, deadline))
             }
             WriteSubmission::Transaction(transaction) => {
                 self.send_open_batch(core, now);
-                (transaction.sequence_count(), core.transact(now, self.key, transaction, deadline))
+                (transaction.sequence_count(), core.transact(now, self.local_id, transaction, deadline))
             }
         };
         self.waiters.push(caller);
@@ -148,7 +148,7 @@ impl RecordAccumulator {
         caller: WriteWaiter,
     ) {
         // A batch has the deadline of its first record, which in an outage can leave this one little of its time.
-        if self.has_open_batch() && now.until(self.deadline) < now.until(deadline) * 3 / 4 {
+        if self.has_open_batch() && now.until(self.open_batch_deadline) < now.until(deadline) * 3 / 4 {
             self.send_open_batch(core, now);
         }
         let mut pushed = self.open_batch.push(record);
@@ -160,11 +160,11 @@ impl RecordAccumulator {
             let BatchPushError::Record(rejection) = error else { unreachable!("an empty batch is not full") };
             return self.reject(caller, &AppendError::Record(rejection));
         }
-        if self.open_batch.count() == 1 {
-            self.deadline = deadline;
+        if self.open_batch.record_count() == 1 {
+            self.open_batch_deadline = deadline;
         }
         self.waiters.push(caller);
-        if self.open_batch.count() == self.limits.batch_records {
+        if self.open_batch.record_count() == self.limits.batch_records {
             self.send_open_batch(core, now);
         }
     }
@@ -180,10 +180,17 @@ impl RecordAccumulator {
 
     /// Submits the open batch to the client core.
     pub(crate) fn send_open_batch(&mut self, core: &mut ClientCore, now: MonotonicInstant) {
-        let records = self.open_batch.count();
+        let records = self.open_batch.record_count();
         if records > 0 {
-            let batch = std::mem::replace(&mut self.open_batch, self.limits.batch(self.shared.batch_bytes()));
-            self.waiters.assign_sequences(records, 1, core.append(now, self.key, batch, self.deadline));
+            let batch = std::mem::replace(
+                &mut self.open_batch,
+                self.limits.new_batch(self.shared.batch_bytes_limit()),
+            );
+            self.waiters.assign_sequences(
+                records,
+                1,
+                core.append(now, self.local_id, batch, self.open_batch_deadline),
+            );
         }
     }
 
@@ -195,36 +202,36 @@ impl RecordAccumulator {
         caller: oneshot::Sender<Result<(), AppendError>>,
     ) {
         self.send_open_batch(core, now);
-        self.waiters.failures.add_flush(self.waiters.submitted(), caller);
+        self.waiters.failures.add_flush(self.waiters.submitted_writes(), caller);
     }
 
     /// Rejects all later submissions, because the client is closing. The earlier ones are still written.
     pub(crate) fn start_closing(&mut self, core: &mut ClientCore, now: MonotonicInstant) {
         self.waiters.failures.is_closing = true;
         let _set_before = self.shared.fatal_error.set(AppendError::AlreadyClosed);
-        self.release(core, now);
+        self.mark_producer_dropped(core, now);
     }
 
     /// Marks the producer as dropped, so no more submissions will arrive.
-    pub(crate) fn release(&mut self, core: &mut ClientCore, now: MonotonicInstant) {
+    pub(crate) fn mark_producer_dropped(&mut self, core: &mut ClientCore, now: MonotonicInstant) {
         self.send_open_batch(core, now);
-        self.released = true;
+        self.is_producer_dropped = true;
     }
 
     /// Adapts the batch size, sends the open batch if nothing is in flight, and completes pending flushes.
-    pub(crate) fn pump(&mut self, core: &mut ClientCore, now: MonotonicInstant) {
-        if let Some(bytes) = core.batch_bytes(self.key) {
-            self.shared.batch_bytes.store(bytes.min(self.limits.batch_bytes), Ordering::Relaxed);
+    pub(crate) fn drive_batches_and_flushes(&mut self, core: &mut ClientCore, now: MonotonicInstant) {
+        if let Some(bytes) = core.batch_bytes_limit(self.local_id) {
+            self.shared.batch_bytes_limit.store(bytes.min(self.limits.batch_bytes), Ordering::Relaxed);
         }
-        if self.waiters.len() == self.open_batch.count() {
+        if self.waiters.len() == self.open_batch.record_count() {
             self.send_open_batch(core, now);
         }
-        if let Err(error) = core.check_writable(self.key) {
+        if let Err(error) = core.check_writable(self.local_id) {
             let _set_before = self.shared.fatal_error.set(error.into());
         }
         self.waiters
             .failures
-            .complete_flushes(self.waiters.completed(), self.shared.fatal_error.initialized());
+            .complete_flushes(self.waiters.completed_writes(), self.shared.fatal_error.initialized());
     }
 
     /// Returns whether there are records that the client core does not have yet.
@@ -234,6 +241,6 @@ impl RecordAccumulator {
 
     /// Returns whether the accumulator can be removed: the producer was dropped, and every write has an outcome.
     pub(crate) fn is_finished(&self) -> bool {
-        self.released && self.waiters.len() == 0
+        self.is_producer_dropped && self.waiters.len() == 0
     }
 }

@@ -19,9 +19,9 @@ use crate::protocol::{
 #[derive(Debug)]
 pub struct ResumeVerifier {
     /// The batches that remain to be compared. They are ascending and do not overlap.
-    batches: VecDeque<BatchMetadata>,
+    unverified_batches: VecDeque<BatchMetadata>,
     /// The input records from the start of the first batch up to, not including, `next_sequence`.
-    records: Vec<Record>,
+    input_records: Vec<Record>,
     /// Sequence number of the next record that [`push`](Self::push) expects.
     next_sequence: Sequence,
 }
@@ -49,9 +49,10 @@ impl ResumeVerifier {
         }
     }
 
-    fn from_batches(batches: &[BatchMetadata], from: Sequence) -> Self {
-        let batches = batches.iter().filter(|batch| batch.first >= from).copied().collect();
-        Self { batches, records: Vec::new(), next_sequence: from }
+    fn from_batches(unverified_batches: &[BatchMetadata], from: Sequence) -> Self {
+        let unverified_batches =
+            unverified_batches.iter().filter(|batch| batch.first >= from).copied().collect();
+        Self { unverified_batches, input_records: Vec::new(), next_sequence: from }
     }
 
     /// Adds the next input record, and compares the batch if this record completes it.
@@ -62,15 +63,15 @@ impl ResumeVerifier {
     pub fn push(&mut self, input_record: Record) -> Result<(), BatchMismatch> {
         let sequence = self.next_sequence;
         self.next_sequence = sequence.plus(1);
-        let Some(&batch) = self.batches.front().filter(|batch| batch.first <= sequence) else {
+        let Some(&batch) = self.unverified_batches.front().filter(|batch| batch.first <= sequence) else {
             return Ok(());
         };
-        self.records.push(input_record);
-        if self.records.len() < batch.count as usize {
+        self.input_records.push(input_record);
+        if self.input_records.len() < batch.count as usize {
             return Ok(());
         }
-        let records = std::mem::take(&mut self.records);
-        self.batches.pop_front();
+        let records = std::mem::take(&mut self.input_records);
+        self.unverified_batches.pop_front();
         if digest(&records) == Some(batch.digest) { Ok(()) } else { Err(BatchMismatch { batch, records }) }
     }
 }
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
     use crate::protocol::Offset;
 
-    fn input(words: &[&str]) -> Vec<Record> {
+    fn records_from_words(words: &[&str]) -> Vec<Record> {
         words.iter().map(|word| Record::new(word.to_string())).collect()
     }
 
@@ -113,25 +114,26 @@ mod tests {
     }
 
     /// Checks `records` against `batches`, and returns the first mismatch, if any.
-    fn compare(batches: &[BatchMetadata], from: u64, records: &[Record]) -> Option<BatchMismatch> {
+    fn first_mismatch(batches: &[BatchMetadata], from: u64, records: &[Record]) -> Option<BatchMismatch> {
         let mut verifier = ResumeVerifier::from_batches(batches, Sequence(from));
         records[from as usize..].iter().find_map(|record| verifier.push(record.clone()).err())
     }
 
     #[test]
     fn the_same_input_passes_from_any_point() {
-        let records = input(&["a", "b", "c", "d", "e", "f"]);
+        let records = records_from_words(&["a", "b", "c", "d", "e", "f"]);
         let batches = [batch_metadata(1, &records[1..3]), batch_metadata(3, &records[3..6])];
         for from in [0, 1, 2, 3, 5] {
-            assert_eq!(compare(&batches, from, &records), None, "from {from}");
+            assert_eq!(first_mismatch(&batches, from, &records), None, "from {from}");
         }
     }
 
     #[test]
     fn the_first_batch_that_differs_is_found() {
-        let was = input(&["a", "b", "c", "d", "e", "f"]);
+        let was = records_from_words(&["a", "b", "c", "d", "e", "f"]);
         let batches = [batch_metadata(1, &was[1..3]), batch_metadata(3, &was[3..6])];
-        let mismatch = compare(&batches, 0, &input(&["x", "b", "c", "d", "E", "F"])).unwrap();
+        let mismatch =
+            first_mismatch(&batches, 0, &records_from_words(&["x", "b", "c", "d", "E", "F"])).unwrap();
         assert_eq!(mismatch.batch, batches[1], "record 0 is older than the retained batches");
         assert!(mismatch.batch_equals(&was[3..6]) && !mismatch.batch_equals(&[]));
     }
@@ -139,12 +141,19 @@ mod tests {
     #[test]
     fn records_too_large_for_one_batch_are_a_mismatch() {
         let long = "x".repeat(BATCH_BYTES_MAX / 2);
-        assert!(compare(&[batch_metadata(0, &input(&["a", "b"]))], 0, &input(&[&long, &long])).is_some());
+        assert!(
+            first_mismatch(
+                &[batch_metadata(0, &records_from_words(&["a", "b"]))],
+                0,
+                &records_from_words(&[&long, &long])
+            )
+            .is_some()
+        );
     }
 
     #[test]
     fn an_empty_key_differs_from_no_key() {
-        let was = input(&["a"]);
-        assert!(compare(&[batch_metadata(0, &was)], 0, &[was[0].clone().with_key("")]).is_some());
+        let was = records_from_words(&["a"]);
+        assert!(first_mismatch(&[batch_metadata(0, &was)], 0, &[was[0].clone().with_key("")]).is_some());
     }
 }

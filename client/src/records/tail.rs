@@ -43,14 +43,14 @@ pub(crate) const NO_END: Offset = Offset(u64::MAX);
 /// ```
 #[derive(Debug)]
 pub struct Tail {
-    key: LocalSubscriptionId,
+    subscription: LocalSubscriptionId,
     client: Client,
     /// Permit that counts this tail towards the client's limit of open watches and tails.
-    _stream: OwnedSemaphorePermit,
+    _subscription_permit: OwnedSemaphorePermit,
     deliveries: mpsc::UnboundedReceiver<Result<TailDelivery, TailError>>,
     batches: VecDeque<TailBatch>,
     /// The flow-control permit for the delivery in `batches`.
-    permit: Option<OwnedSemaphorePermit>,
+    backpressure_permit: Option<OwnedSemaphorePermit>,
     /// The batch that `records` belong to.
     current_batch: Option<TailBatch>,
     records: VecDeque<TailRecord>,
@@ -103,14 +103,14 @@ impl Client {
         let (sender, deliveries) = mpsc::unbounded_channel();
         let (follower, sent) = (SubscriptionSink::Log(sender), filter.clone());
         let command = |reply| DriverCommand::Tail { from, filter: sent, permits, sink: follower, reply };
-        let key = self.command(command).await.ok_or(TailError::Closed)?;
+        let subscription = self.send_command(command).await.ok_or(TailError::Closed)?;
         Ok(Tail {
-            key,
+            subscription,
             client: self.clone(),
-            _stream: stream,
+            _subscription_permit: stream,
             deliveries,
             batches: VecDeque::new(),
-            permit: None,
+            backpressure_permit: None,
             current_batch: None,
             records: VecDeque::new(),
             producer_names: HashMap::new(),
@@ -230,7 +230,7 @@ impl Tail {
                 return Poll::Ready(Ok(Some(batch)));
             }
             if self.batches.is_empty() {
-                self.permit = None;
+                self.backpressure_permit = None;
                 self.position = self.position.max(self.delivered_end);
             } else {
                 self.position = self.position.max(end);
@@ -242,7 +242,7 @@ impl Tail {
                 self.request_progress(end);
                 return Poll::Pending;
             };
-            self.buffer(delivery.unwrap_or(Err(TailError::Closed))?);
+            self.buffer_delivery(delivery.unwrap_or(Err(TailError::Closed))?);
         }
     }
 
@@ -251,22 +251,22 @@ impl Tail {
     fn request_progress(&mut self, end: Offset) {
         if ![NO_END, self.awaited_offset].contains(&end)
             && !self.filter.matches_all()
-            && let Some(slot) = self.client.try_reserve()
+            && let Some(slot) = self.client.try_reserve_command_slot()
         {
-            slot.send(DriverCommand::AwaitOffset { tail: self.key, offset: end });
+            slot.send(DriverCommand::AwaitOffset { tail: self.subscription, offset: end });
             self.awaited_offset = end;
         }
     }
 
-    fn buffer(&mut self, delivery: TailDelivery) {
-        self.producer_names.extend(delivery.names.into_iter().map(|(id, name)| (id, name.into())));
+    fn buffer_delivery(&mut self, delivery: TailDelivery) {
+        self.producer_names.extend(delivery.producer_names.into_iter().map(|(id, name)| (id, name.into())));
         for delivered in delivery.batches {
             let id = delivered.batch.producer();
             let producer = self.producer_names.entry(id).or_insert_with(|| format!("#{id}").into());
             self.batches.push_back(TailBatch::new(delivered, Arc::clone(producer), Arc::clone(&self.filter)));
         }
-        (self.delivered_end, self.end, self.permit) =
-            (delivery.next, self.end.max(delivery.end), delivery.permit);
+        (self.delivered_end, self.end, self.backpressure_permit) =
+            (delivery.next_offset, self.end.max(delivery.end_offset), delivery.backpressure_permit);
     }
 }
 
@@ -285,6 +285,6 @@ impl Stream for Tail {
 
 impl Drop for Tail {
     fn drop(&mut self) {
-        self.client.release(DroppedHandle::Tail(self.key));
+        self.client.notify_handle_dropped(DroppedHandle::Tail(self.subscription));
     }
 }

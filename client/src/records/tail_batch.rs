@@ -19,8 +19,10 @@ pub struct TailBatch {
     /// The name of the producer. For an anonymous producer, `#` followed by its session ID.
     pub producer: Arc<str>,
     /// The whole batch as its producer wrote it, but decompressed. It includes the records that the tail omits.
+    #[doc(hidden)]
     pub batch: Batch,
     /// The position of the whole batch in the log and in its topic.
+    #[doc(hidden)]
     pub position: BatchPosition,
     /// Number of records at the start of `batch` that precede this part.
     pub skip: u32,
@@ -30,8 +32,8 @@ pub struct TailBatch {
 
 impl TailBatch {
     pub(crate) fn new(delivered: DeliveredBatch, producer: Arc<str>, filter: Arc<RecordFilter>) -> Self {
-        let DeliveredBatch { offset, position, skip, batch } = delivered;
-        let (first_offset, end_offset) = (offset.plus(skip.into()), offset.plus(batch.count().into()));
+        let DeliveredBatch { first_offset: offset, position, records_to_skip: skip, batch } = delivered;
+        let (first_offset, end_offset) = (offset.plus(skip.into()), offset.plus(batch.record_count().into()));
         Self { first_offset, producer, batch, position, skip, end_offset, filter }
     }
 
@@ -55,7 +57,7 @@ impl TailBatch {
 
     /// Like [`TailBatch::records`], but borrows the records. Cheaper when most records are inspected and discarded.
     pub fn borrowed_records(&self) -> impl Iterator<Item = RecordRef<'_>> {
-        let records = self.offsets().zip(self.batch.records().borrowed().skip(self.skip as usize));
+        let records = self.offsets().zip(self.batch.records().into_borrowed().skip(self.skip as usize));
         records.filter_map(|(offset, record)| {
             let record = record.expect("the client core validates every batch that it delivers");
             self.filter.matches(&self.producer, record.key, offset).then_some(record)
@@ -86,12 +88,17 @@ mod tests {
     use super::*;
     use crate::protocol::{Epoch, ProducerId, Sequence, batch::BatchBuilder};
 
-    fn batch(offset: u64, count: u64, skip: u32) -> TailBatch {
+    fn batch(offset: u64, count: u64, records_to_skip: u32) -> TailBatch {
         let mut builder = BatchBuilder::new();
         (0..count).for_each(|at| builder.push_value(None, &[at as u8], 0).unwrap());
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(100))).unwrap();
         TailBatch::new(
-            DeliveredBatch { offset: Offset(offset), skip, batch, position: Default::default() },
+            DeliveredBatch {
+                first_offset: Offset(offset),
+                records_to_skip,
+                batch,
+                position: Default::default(),
+            },
             "p".into(),
             Arc::default(),
         )

@@ -9,7 +9,21 @@ use crate::{
     },
 };
 
+/// Manages topics and their retention. Created by [`Topics::list`].
+#[derive(Clone, Copy, Debug)]
+pub struct Topics<'a> {
+    pub(crate) client: &'a Client,
+}
+
 impl Client {
+    /// Returns the handle that manages topics and their retention.
+    #[must_use]
+    pub fn topics(&self) -> Topics<'_> {
+        Topics { client: self }
+    }
+}
+
+impl Topics<'_> {
     /// Creates a topic with this retention, unless it exists with it. Appending a record
     /// [with a topic](crate::Record::with_topic) also creates the topic, with the log's retention.
     ///
@@ -17,7 +31,7 @@ impl Client {
     /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// use sequor_client::{Offset, Record, TopicRetention};
     ///
-    /// client.create_topic("audit", TopicRetention::FOREVER).await?;
+    /// client.topics().create("audit", TopicRetention::FOREVER).await?;
     /// let producer = client.producer("shop").open().await?;
     /// producer.append(Record::new("refund 17").with_topic("audit")).await?;
     /// let first = client.tail_topic("audit", Offset(0)).await?.recv().await?;
@@ -30,8 +44,8 @@ impl Client {
     /// Returns [`CallError::Rejected`] with [`TopicError::InvalidName`], with [`TopicError::Exists`] if the topic has
     /// another retention, or with [`TooMany`](crate::protocol::Rejection::TooMany) if there are 250,000 topics. See
     /// [`CallError`] for the other errors.
-    pub async fn create_topic(&self, name: &str, retention: TopicRetention) -> Result<TopicInfo, CallError> {
-        self.change_topic(name, TopicChange::Create(retention)).await
+    pub async fn create(self, name: &str, retention: TopicRetention) -> Result<TopicInfo, CallError> {
+        self.change(name, TopicChange::Create(retention)).await
     }
 
     /// Replaces a topic's retention. Records that the new retention does not keep are removed, even if a consumer group
@@ -41,13 +55,9 @@ impl Client {
     ///
     /// Returns [`CallError::Rejected`] with [`TopicError::NotFound`] if the topic does not exist. See [`CallError`]
     /// for the other errors.
-    pub async fn set_topic_retention(
-        &self,
-        name: &str,
-        retention: TopicRetention,
-    ) -> Result<TopicInfo, CallError> {
-        let id = self.existing_topic(name).await?.id;
-        self.change_topic(name, TopicChange::SetRetention(id, retention)).await
+    pub async fn set_retention(self, name: &str, retention: TopicRetention) -> Result<TopicInfo, CallError> {
+        let id = self.get_existing(name).await?.id;
+        self.change(name, TopicChange::SetRetention(id, retention)).await
     }
 
     /// Deletes a topic. Returns `false` if it does not exist. Readers of the whole log still get its records until the
@@ -57,15 +67,17 @@ impl Client {
     ///
     /// Returns [`CallError::Rejected`] with [`TopicInUse`](crate::protocol::Rejection::TopicInUse) while a consumer
     /// group reads the topic. See [`CallError`] for the other errors.
-    pub async fn delete_topic(&self, name: &str) -> Result<bool, CallError> {
-        let Some(topic) = self.topic(name).await? else { return Ok(false) };
-        self.call(ChangeTopicRequest { name: topic.name, change: TopicChange::Delete(topic.id) }).await?;
+    pub async fn delete(self, name: &str) -> Result<bool, CallError> {
+        let Some(topic) = self.get(name).await? else { return Ok(false) };
+        self.client
+            .call(ChangeTopicRequest { name: topic.name, change: TopicChange::Delete(topic.id) })
+            .await?;
         Ok(true)
     }
 
-    pub(crate) async fn change_topic(&self, name: &str, change: TopicChange) -> Result<TopicInfo, CallError> {
-        let changed = self.call(ChangeTopicRequest { name: name.to_owned(), change }).await?;
-        changed.ok_or_else(|| CallError::Rejected(TopicError::Deleted.for_topic(name)))
+    pub(crate) async fn change(self, name: &str, change: TopicChange) -> Result<TopicInfo, CallError> {
+        let changed = self.client.call(ChangeTopicRequest { name: name.to_owned(), change }).await?;
+        changed.ok_or_else(|| CallError::Rejected(TopicError::Deleted.into_rejection(name)))
     }
 
     /// Returns the state of a topic, or `None` if it does not exist.
@@ -73,9 +85,9 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`CallError::Rejected`] if the name is invalid. See [`CallError`] for the other errors.
-    pub async fn topic(&self, name: &str) -> Result<Option<TopicInfo>, CallError> {
+    pub async fn get(self, name: &str) -> Result<Option<TopicInfo>, CallError> {
         check_topic_name(name).map_err(CallError::Rejected)?;
-        Ok(self.call(ListTopicsRequest { from: name.to_owned(), limit: 1 }).await?.topics.pop())
+        Ok(self.client.call(ListTopicsRequest { from: name.to_owned(), limit: 1 }).await?.topics.pop())
     }
 
     /// Returns when the bytes of the topic's removed records leave the leader's disk and new backups.
@@ -84,13 +96,13 @@ impl Client {
     ///
     /// Returns [`CallError::Rejected`] with [`TopicError::NotFound`] if the topic does not exist. See [`CallError`]
     /// for the other errors.
-    pub async fn topic_erasure(&self, name: &str) -> Result<TopicErasure, CallError> {
-        let found = self.call(ListTopicsRequest { from: name.to_owned(), limit: 1 }).await?;
-        found.erasure.ok_or_else(|| CallError::Rejected(TopicError::NotFound.for_topic(name)))
+    pub async fn erasure(self, name: &str) -> Result<TopicErasure, CallError> {
+        let found = self.client.call(ListTopicsRequest { from: name.to_owned(), limit: 1 }).await?;
+        found.erasure.ok_or_else(|| CallError::Rejected(TopicError::NotFound.into_rejection(name)))
     }
 
-    pub(crate) async fn existing_topic(&self, name: &str) -> Result<TopicInfo, CallError> {
-        self.topic(name).await?.ok_or_else(|| CallError::Rejected(TopicError::NotFound.for_topic(name)))
+    pub(crate) async fn get_existing(self, name: &str) -> Result<TopicInfo, CallError> {
+        self.get(name).await?.ok_or_else(|| CallError::Rejected(TopicError::NotFound.into_rejection(name)))
     }
 
     /// Returns the topics whose names start with `prefix`, sorted by name. A long list takes several requests, and is
@@ -100,16 +112,18 @@ impl Client {
     ///
     /// Returns [`CallError::Rejected`] if the client lacks the ACL rule `read state`. See [`CallError`] for the
     /// other errors.
-    pub async fn topics(&self, prefix: &str) -> Result<Vec<TopicInfo>, CallError> {
+    pub async fn list(self, prefix: &str) -> Result<Vec<TopicInfo>, CallError> {
         let (mut all, mut next) = (Vec::new(), Some(prefix.to_owned()));
         while let Some(from) = next.filter(|from| from.starts_with(prefix)) {
-            let page = self.call(ListTopicsRequest { from, limit: u32::MAX }).await?;
+            let page = self.client.call(ListTopicsRequest { from, limit: u32::MAX }).await?;
             all.extend(page.topics.into_iter().filter(|topic| topic.name.starts_with(prefix)));
             next = page.next;
         }
         Ok(all)
     }
+}
 
+impl Client {
     /// Returns the offset range of a topic, or of the log if `topic` is `None`. A topic that does not exist counts as
     /// empty.
     ///

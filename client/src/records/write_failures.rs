@@ -12,7 +12,7 @@ use crate::error::AppendError;
 #[derive(Debug)]
 struct PendingFlush {
     /// Number of writes that were submitted before the flush.
-    writes: u64,
+    covered_writes: u64,
     failure: Option<AppendError>,
     reply: oneshot::Sender<Result<(), AppendError>>,
 }
@@ -22,11 +22,11 @@ struct PendingFlush {
 pub(crate) struct WriteFailures {
     flushes: VecDeque<PendingFlush>,
     /// The first failure that no flush covers yet.
-    unflushed: Option<AppendError>,
+    first_unflushed: Option<AppendError>,
     /// The failure that every flush reports, once the producer cannot write any more.
-    permanent: Option<AppendError>,
+    fatal_error: Option<AppendError>,
     /// The first failure that no caller has received, and the highest index of such a write.
-    unreported: Option<(AppendError, u64)>,
+    first_unreported: Option<(AppendError, u64)>,
     /// Whether the client is closing, so that callers may never look at their outcomes.
     pub(crate) is_closing: bool,
 }
@@ -34,49 +34,49 @@ pub(crate) struct WriteFailures {
 impl WriteFailures {
     /// Records the failure of a write for the flushes that cover it.
     pub(crate) fn record(&mut self, index: u64, error: &AppendError) {
-        if self.flushes.back().is_none_or(|last| last.writes <= index) {
-            self.unflushed.get_or_insert_with(|| error.clone());
+        if self.flushes.back().is_none_or(|last| last.covered_writes <= index) {
+            self.first_unflushed.get_or_insert_with(|| error.clone());
         }
-        for flush in self.flushes.iter_mut().filter(|flush| flush.writes > index) {
+        for flush in self.flushes.iter_mut().filter(|flush| flush.covered_writes > index) {
             flush.failure.get_or_insert_with(|| error.clone());
         }
     }
 
     /// Records that the caller of a write has not received its failure.
     pub(crate) fn record_unreported(&mut self, index: u64, error: &AppendError) {
-        let (_, highest) = self.unreported.get_or_insert_with(|| (error.clone(), index));
+        let (_, highest) = self.first_unreported.get_or_insert_with(|| (error.clone(), index));
         *highest = index.max(*highest);
     }
 
     /// Returns and clears the first failure that neither a caller nor a flush has received.
     pub(crate) fn take_unreported(&mut self) -> Option<AppendError> {
-        self.unreported.take().map(|(error, _)| error)
+        self.first_unreported.take().map(|(error, _)| error)
     }
 
     /// Returns and clears the first failure that no flush covers.
     pub(crate) fn take_unflushed(&mut self) -> Option<AppendError> {
-        self.unflushed.take()
+        self.first_unflushed.take()
     }
 
-    /// Adds a flush of the first `writes` writes.
-    pub(crate) fn add_flush(&mut self, writes: u64, reply: oneshot::Sender<Result<(), AppendError>>) {
+    /// Adds a flush of the first `covered_writes` writes.
+    pub(crate) fn add_flush(&mut self, covered_writes: u64, reply: oneshot::Sender<Result<(), AppendError>>) {
         let failure =
             self.flushes.back().and_then(|earlier| earlier.failure.clone()).or(self.take_unflushed());
-        self.flushes.push_back(PendingFlush { writes, failure, reply });
+        self.flushes.push_back(PendingFlush { covered_writes, failure, reply });
     }
 
     /// Completes the flushes that cover only the first `completed` writes. `is_fatal` is set if the producer cannot
     /// write any more.
     pub(crate) fn complete_flushes(&mut self, completed: u64, is_fatal: bool) {
-        while let Some(flush) = self.flushes.pop_front_if(|flush| flush.writes <= completed) {
-            let failure = self.permanent.clone().or(flush.failure);
+        while let Some(flush) = self.flushes.pop_front_if(|flush| flush.covered_writes <= completed) {
+            let failure = self.fatal_error.clone().or(flush.failure);
             if is_fatal {
-                self.permanent.clone_from(&failure);
+                self.fatal_error.clone_from(&failure);
             }
             match flush.reply.send(failure.map_or(Ok(()), Err)) {
-                Ok(()) => _ = self.unreported.take_if(|(_, highest)| *highest < flush.writes),
+                Ok(()) => _ = self.first_unreported.take_if(|(_, highest)| *highest < flush.covered_writes),
                 // The flush was cancelled, so the next one reports its failure.
-                Err(outcome) => self.unflushed = outcome.err().or(self.take_unflushed()),
+                Err(outcome) => self.first_unflushed = outcome.err().or(self.take_unflushed()),
             }
         }
     }

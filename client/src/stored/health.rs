@@ -151,7 +151,7 @@ pub async fn read(client: &Client, namespace: Option<Namespace>) -> Result<Vec<O
         let (namespace, name) =
             Namespace::parse_lock_name(qualified_name).ok_or_else(|| DecodeError::malformed(&item.key))?;
         if !holders_by_namespace.contains_key(namespace) {
-            let holders = client.held_locks(&format!("@{namespace}/")).await?;
+            let holders = client.locks().held(&format!("@{namespace}/")).await?;
             holders_by_namespace.insert(namespace, BTreeMap::from_iter(holders));
         }
         let holder = holders_by_namespace[namespace].get(qualified_name);

@@ -149,8 +149,8 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
         ("subscribe", plain.clone(), Request::Subscribe(subscribe)),
         ("open-session", plain.clone(), Request::OpenSession(open_session)),
         ("annotate", plain.clone(), Request::Annotate(annotate)),
-        ("txn", plain.clone(), Request::Txn(transact())),
-        ("txn-idempotent", plain.clone(), Request::Txn(transact_once())),
+        ("txn", plain.clone(), Request::Txn(txn_request())),
+        ("txn-idempotent", plain.clone(), Request::Txn(idempotent_txn_request())),
         ("range", plain.clone(), Request::Range(RangeRequest { query: query(), history: false })),
         ("history", plain.clone(), Request::Range(RangeRequest { query: history, history: true })),
         ("trim", plain.clone(), Request::Trim(TrimRequest { before: Offset(70_000), reclaim_now: true })),
@@ -174,7 +174,7 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
         ),
         ("revoke", plain.clone(), Request::Revoke(RevokeRequest { session: ProducerId(300) })),
         ("list-members", plain.clone(), Request::ListMembers(ListMembersRequest)),
-        ("add-member", plain.clone(), Request::ChangeMember(change_member())),
+        ("add-member", plain.clone(), Request::ChangeMember(change_member_request())),
         (
             "backup-state",
             plain.clone(),
@@ -222,7 +222,7 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
     ]
 }
 
-fn change_member() -> ChangeMemberRequest {
+fn change_member_request() -> ChangeMemberRequest {
     let (address, certificate) = ("127.0.0.1:7403".into(), [0xce; 32]);
     let change = MemberChange::Add { address, certificate, replaces: Some(BrokerId(3)) };
     ChangeMemberRequest { member: BrokerId(4), change }
@@ -254,7 +254,7 @@ fn query() -> RangeQuery {
 }
 
 /// Returns a transaction with every kind of compare and op.
-fn transact() -> TxnRequest {
+fn txn_request() -> TxnRequest {
     let key = || KeyRange::one("config/mode");
     let when = vec![
         Compare::Value(key(), CompareOp::Equal, "fast".into()),
@@ -285,7 +285,7 @@ fn transact() -> TxnRequest {
     }
 }
 
-fn transact_once() -> TxnRequest {
+fn idempotent_txn_request() -> TxnRequest {
     let once = IdempotencyKey { id: [0x0c; 16], until_ms: 61_000 };
     Transaction::new().then(Op::put("config/mode", "safe")).into_idempotent_request(once)
 }
@@ -296,7 +296,7 @@ fn key_value() -> KeyValue {
     KeyValue { key: "config/mode".into(), value: Some("fast".into()), created, modified, version: 2, lease }
 }
 
-fn ranged() -> RangeResult {
+fn range_response() -> RangeResult {
     let selection = KeyPage { items: vec![key_value()], rest: Some(KeyRange::prefix("l")), count: Some(3) };
     RangeResult { page: selection, revision: Revision(9), end: Offset(908) }
 }
@@ -431,7 +431,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
     let results = vec![
         OpResult::Put { previous: Some(key_value()) },
         OpResult::Deleted { count: 1, previous: vec![key_value()] },
-        OpResult::Get(ranged().page),
+        OpResult::Get(range_response().page),
         OpResult::Added { sum: 40 },
         OpResult::Unavailable,
     ];
@@ -489,7 +489,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         ),
         ("annotated", Response::Annotate(())),
         ("txn", Response::Txn(transacted)),
-        ("range", Response::Range(ranged())),
+        ("range", Response::Range(range_response())),
         ("trimmed", Response::Trim(TrimResponse { first: Offset(70_000) })),
         ("retained", Response::Retain(RetainResponse { oldest: Revision(7), history_ms: 86_400_000 })),
         ("topic-changed", Response::ChangeTopic(Some(topic()))),
@@ -657,7 +657,7 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
             Rejection::LeaseExists { lease: OpenSessionRequest::CLIENT_CHOSEN_IDS.start.into() },
         ),
         ("internal", Rejection::Internal { operation: "Transact".into() }),
-        ("topic", TopicError::Deleted.for_topic("orders")),
+        ("topic", TopicError::Deleted.into_rejection("orders")),
         ("topic-in-use", Rejection::TopicInUse { group: "billing".into(), topic: "orders".into() }),
     ]
 }

@@ -52,7 +52,7 @@ pub struct ParseAddressError {
 impl Address {
     /// Returns the socket address if the host is an IP address.
     #[must_use]
-    pub fn ip(&self) -> Option<SocketAddr> {
+    pub fn as_socket_addr(&self) -> Option<SocketAddr> {
         match self {
             Self::Ip(address) => Some(*address),
             Self::Name(..) => None,
@@ -89,7 +89,7 @@ impl Address {
     pub async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
         match self {
             Self::Ip(address) => Ok(vec![*address]),
-            Self::Name(name, port) => non_empty(lookup_host((name.as_str(), *port)).await?),
+            Self::Name(name, port) => collect_non_empty(lookup_host((name.as_str(), *port)).await?),
         }
     }
 }
@@ -143,13 +143,13 @@ impl ToSocketAddrs for Address {
     fn to_socket_addrs(&self) -> io::Result<Self::Iter> {
         let found = match self {
             Self::Ip(address) => vec![*address],
-            Self::Name(name, port) => non_empty((name.as_str(), *port).to_socket_addrs()?)?,
+            Self::Name(name, port) => collect_non_empty((name.as_str(), *port).to_socket_addrs()?)?,
         };
         Ok(found.into_iter())
     }
 }
 
-fn non_empty(found: impl Iterator<Item = SocketAddr>) -> io::Result<Vec<SocketAddr>> {
+fn collect_non_empty(found: impl Iterator<Item = SocketAddr>) -> io::Result<Vec<SocketAddr>> {
     let found: Vec<_> = found.collect();
     if found.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(found) }
 }
@@ -231,8 +231,8 @@ mod tests {
             assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
         }
         let link_local = "[fe80::1%2]:7400".parse::<Address>().unwrap().with_port(7401);
-        assert_eq!(canonical(link_local.ip().unwrap()).to_string(), "[fe80::1%2]:7401");
-        assert!("10.0.0.1:7400".parse::<Address>().unwrap().ip().is_some());
+        assert_eq!(canonical(link_local.as_socket_addr().unwrap()).to_string(), "[fe80::1%2]:7401");
+        assert!("10.0.0.1:7400".parse::<Address>().unwrap().as_socket_addr().is_some());
         let long = format!("{}a:1", "a.".repeat(127));
         for wrong in [
             "",

@@ -13,29 +13,29 @@ const SUBJECT_FIELD: usize = 4;
 
 /// Returns the last second in which a certificate is valid, as Unix time, or `None` if it cannot be parsed.
 #[must_use]
-pub fn expiry_time(certificate: &CertificateDer<'_>) -> Option<u64> {
-    let validity: Validity = field(certificate, VALIDITY_FIELD)?.decode_as().ok()?;
+pub fn expiry_unix_secs(certificate: &CertificateDer<'_>) -> Option<u64> {
+    let validity: Validity = encoded_field_at(certificate, VALIDITY_FIELD)?.decode_as().ok()?;
     Some(validity.not_after.to_unix_duration().as_secs())
 }
 
 /// Returns the last second in which all certificates of a chain are valid, as Unix time, or `None` if none of them can
 /// be parsed.
 #[must_use]
-pub fn chain_expiry_time(chain: &[CertificateDer<'_>]) -> Option<u64> {
-    chain.iter().filter_map(expiry_time).min()
+pub fn chain_expiry_unix_secs(chain: &[CertificateDer<'_>]) -> Option<u64> {
+    chain.iter().filter_map(expiry_unix_secs).min()
 }
 
 /// Returns the last second in which any of these CAs is valid, as Unix time, or `None` if none of them can be parsed.
 /// During a rotation, a CA file has the old CA next to its successor.
 #[must_use]
-pub fn ca_expiry_time(authorities: &[CertificateDer<'_>]) -> Option<u64> {
-    authorities.iter().filter_map(expiry_time).max()
+pub fn ca_expiry_unix_secs(authorities: &[CertificateDer<'_>]) -> Option<u64> {
+    authorities.iter().filter_map(expiry_unix_secs).max()
 }
 
 /// Returns the common name of the subject, or `None` unless it has exactly one, encoded as UTF-8 or a subset of it.
 #[must_use]
 pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let subject: Name = field(certificate, SUBJECT_FIELD)?.decode_as().ok()?;
+    let subject: Name = encoded_field_at(certificate, SUBJECT_FIELD)?.decode_as().ok()?;
     let mut names = subject.iter().filter(|attribute| attribute.oid == COMMON_NAME);
     let name = names.next().filter(|_| names.next().is_none())?;
     String::from_utf8(name.value.value().to_vec()).ok()
@@ -45,7 +45,7 @@ pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
 ///
 /// `x509-cert` cannot decode the whole of every certificate that rustls accepts. It rejects long serial numbers, and
 /// some valid OIDs of extensions (`findings/x509-cert-rejects-valid-extensions.sh`).
-fn field(certificate: &[u8], position: usize) -> Option<AnyRef<'_>> {
+fn encoded_field_at(certificate: &[u8], position: usize) -> Option<AnyRef<'_>> {
     let to_be_signed = *Vec::<AnyRef<'_>>::from_der(certificate).ok()?.first()?;
     let fields: Vec<AnyRef<'_>> = to_be_signed.decode_as().ok()?;
     fields.into_iter().filter(|field| !field.tag().is_context_specific()).nth(position)
@@ -64,7 +64,7 @@ mod tests {
             let mut params = CertificateParams::new(["broker-1.sequor".to_owned()]).unwrap();
             params.not_after = date_time_ymd(year, 1, 1);
             let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-            assert_eq!(expiry_time(certificate.der()), Some(seconds), "{year}");
+            assert_eq!(expiry_unix_secs(certificate.der()), Some(seconds), "{year}");
         }
     }
 
@@ -102,14 +102,14 @@ mod tests {
             params.custom_extensions.push(CustomExtension::from_oid_content(oid, b"\x05\x00".to_vec()));
             let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
             assert_eq!(common_name(certificate.der()).as_deref(), Some("billing"), "{oid:?}");
-            assert_eq!(expiry_time(certificate.der()), Some(1_798_761_600), "{oid:?}");
+            assert_eq!(expiry_unix_secs(certificate.der()), Some(1_798_761_600), "{oid:?}");
         }
     }
 
     #[test]
     fn invalid_certificate_has_no_expiry() {
         for bytes in [&b""[..], b"\x30\x03\x02\x01\x01", b"\x30\x84\xff\xff\xff\xff", &[0x30; 64]] {
-            assert_eq!(expiry_time(&CertificateDer::from(bytes)), None);
+            assert_eq!(expiry_unix_secs(&CertificateDer::from(bytes)), None);
         }
     }
 }

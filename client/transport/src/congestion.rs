@@ -43,15 +43,18 @@ pub enum CongestionControl {
 
 impl CongestionControl {
     /// Returns the controller factory for a direct connection. Cubic starts with `initial_window` bytes.
-    pub(crate) fn direct(self, initial_window: u64) -> Arc<dyn ControllerFactory + Send + Sync> {
+    pub(crate) fn direct_controller_factory(
+        self,
+        initial_window: u64,
+    ) -> Arc<dyn ControllerFactory + Send + Sync> {
         match self {
             Self::Cubic => cubic(initial_window),
-            Self::Bbr => self.capped(),
+            Self::Bbr => self.capped_controller_factory(),
         }
     }
 
     /// Returns the controller factory for a connection whose window has a cap.
-    pub(crate) fn capped(self) -> Arc<dyn ControllerFactory + Send + Sync> {
+    pub(crate) fn capped_controller_factory(self) -> Arc<dyn ControllerFactory + Send + Sync> {
         Arc::new(CappedControllerFactory(self))
     }
 }
@@ -82,18 +85,18 @@ struct CappedController {
 #[derive(Clone, Debug)]
 struct WindowCap {
     /// The recent rates in bytes per second, newest first.
-    rates: [f64; SAMPLES],
+    recent_bytes_per_s: [f64; SAMPLES],
     sample_start: Instant,
     sample_bytes: u64,
     /// Whether the sender ran out of data during the current sample.
     is_app_limited: bool,
-    bytes: u64,
+    cap_bytes: u64,
 }
 
 impl WindowCap {
     fn new(now: Instant) -> Self {
-        let (rates, bytes) = ([0.0; SAMPLES], WINDOW_BYTES_MIN);
-        Self { rates, sample_start: now, sample_bytes: 0, is_app_limited: false, bytes }
+        let (recent_bytes_per_s, cap_bytes) = ([0.0; SAMPLES], WINDOW_BYTES_MIN);
+        Self { recent_bytes_per_s, sample_start: now, sample_bytes: 0, is_app_limited: false, cap_bytes }
     }
 
     fn on_ack(&mut self, now: Instant, bytes: u64, is_app_limited: bool, min_rtt: Duration) {
@@ -105,17 +108,17 @@ impl WindowCap {
         }
         let rate = self.sample_bytes as f64 / elapsed.as_secs_f64();
         // A sender without data shows only that the path is at least this fast.
-        if !self.is_app_limited || rate > self.best_rate() {
-            self.rates.rotate_right(1);
-            self.rates[0] = rate;
+        if !self.is_app_limited || rate > self.peak_bytes_per_s() {
+            self.recent_bytes_per_s.rotate_right(1);
+            self.recent_bytes_per_s[0] = rate;
         }
         (self.sample_start, self.sample_bytes, self.is_app_limited) = (now, 0, false);
-        let cap = self.best_rate() * (2 * min_rtt + SAMPLE_TIME_MIN).as_secs_f64();
-        self.bytes = WINDOW_BYTES_MIN.max(cap.round() as u64);
+        let cap = self.peak_bytes_per_s() * (2 * min_rtt + SAMPLE_TIME_MIN).as_secs_f64();
+        self.cap_bytes = WINDOW_BYTES_MIN.max(cap.round() as u64);
     }
 
-    fn best_rate(&self) -> f64 {
-        self.rates.into_iter().fold(0.0, f64::max)
+    fn peak_bytes_per_s(&self) -> f64 {
+        self.recent_bytes_per_s.into_iter().fold(0.0, f64::max)
     }
 }
 
@@ -137,7 +140,7 @@ impl Controller for CappedController {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         // Cubic's window must not grow while the cap is the limit, or a loss would not reduce the effective window.
         let must_not_grow =
-            self.algorithm == CongestionControl::Cubic && self.inner.window() > self.cap.bytes;
+            self.algorithm == CongestionControl::Cubic && self.inner.window() > self.cap.cap_bytes;
         self.inner.on_ack(now, sent, bytes, app_limited || must_not_grow, rtt);
         self.cap.on_ack(now, bytes, app_limited, rtt.min());
     }
@@ -155,7 +158,7 @@ impl Controller for CappedController {
     }
 
     fn window(&self) -> u64 {
-        self.inner.window().min(self.cap.bytes)
+        self.inner.window().min(self.cap.cap_bytes)
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
@@ -184,7 +187,7 @@ mod tests {
                 now += round_trip;
                 cap.on_ack(now, bytes, is_app_limited, round_trip);
             }
-            cap.bytes
+            cap.cap_bytes
         };
         assert_eq!(cap_after(1000, 400_000, false), 1_000_000, "10 MB/s for 100 ms, however long it lasts");
         assert_eq!(cap_after(100, 100, true), 1_000_000);

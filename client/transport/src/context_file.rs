@@ -175,7 +175,7 @@ impl ClusterContext {
         let owned_path = || path.to_path_buf();
         let file: ContextFile = toml::from_str(text)
             .map_err(|source| ContextFileError::Parse { path: owned_path(), source: Box::new(source) })?;
-        let cluster = cluster_id(&file.cluster)
+        let cluster = parse_cluster_id(&file.cluster)
             .ok_or_else(|| ContextFileError::Cluster { path: owned_path(), found: file.cluster.clone() })?;
         let found = file.brokers.len();
         let mut unused = (1..).filter(|id| file.brokers.iter().all(|broker| broker.id != Some(*id)));
@@ -203,7 +203,7 @@ impl ClusterContext {
     }
 }
 
-fn cluster_id(hex: &str) -> Option<ClusterId> {
+fn parse_cluster_id(hex: &str) -> Option<ClusterId> {
     let digits: Option<Vec<u8>> =
         hex.chars().map(|digit| digit.to_digit(16).map(|value| value as u8)).collect();
     let bytes: Vec<u8> =

@@ -32,14 +32,14 @@ pub fn provider() -> Arc<CryptoProvider> {
             library::kx_group::X25519MLKEM768,
             library::kx_group::X25519,
         ],
-        ..defaults()
+        ..default_crypto_provider()
     })
 }
 
 /// Returns a cryptographically secure random number generator, backed by the operating system.
 #[must_use]
 pub fn random() -> &'static dyn SecureRandom {
-    defaults().secure_random
+    default_crypto_provider().secure_random
 }
 
 #[allow(
@@ -47,6 +47,6 @@ pub fn random() -> &'static dyn SecureRandom {
     reason = "rustls deprecates its ring provider because it has no post-quantum key exchange; the `post-quantum` \
          feature provides one"
 )]
-fn defaults() -> CryptoProvider {
+fn default_crypto_provider() -> CryptoProvider {
     library::default_provider()
 }

@@ -98,10 +98,10 @@ impl Default for QuicSettings {
 /// # Errors
 ///
 /// Returns an error if the address is in use, or does not belong to this machine.
-pub fn socket(listen: impl ToSocketAddrs) -> io::Result<UdpSocket> {
+pub fn bind_socket(listen: impl ToSocketAddrs) -> io::Result<UdpSocket> {
     let mut bound = Err(io::ErrorKind::AddrNotAvailable.into());
     for address in listen.to_socket_addrs()? {
-        bound = socket_at(address);
+        bound = bind_socket_at(address);
         if bound.is_ok() {
             break;
         }
@@ -109,7 +109,7 @@ pub fn socket(listen: impl ToSocketAddrs) -> io::Result<UdpSocket> {
     bound
 }
 
-fn socket_at(address: SocketAddr) -> io::Result<UdpSocket> {
+fn bind_socket_at(address: SocketAddr) -> io::Result<UdpSocket> {
     let new = |address| Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP));
     let (socket, address) = match new(address) {
         Err(_) if address.ip() == Ipv6Addr::UNSPECIFIED => {
@@ -141,7 +141,11 @@ pub fn endpoint_config(mtu: u16) -> EndpointConfig {
 
 /// Returns the configuration of a direct connection to `other`.
 #[must_use]
-pub fn config(profile: QuicEndpointRole, settings: QuicSettings, other: SocketAddr) -> Arc<TransportConfig> {
+pub fn direct_transport_config(
+    profile: QuicEndpointRole,
+    settings: QuicSettings,
+    other: SocketAddr,
+) -> Arc<TransportConfig> {
     let mtu = clamp_mtu(settings.mtu);
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(mtu);
@@ -157,7 +161,8 @@ pub fn config(profile: QuicEndpointRole, settings: QuicSettings, other: SocketAd
         }
         QuicEndpointRole::Peer => (BROKER_STREAM_WINDOW_BYTES, PEER_CONNECTION_WINDOW_BYTES.into(), 0),
     };
-    let congestion = settings.congestion_control.direct(INITIAL_WINDOW_PACKETS * u64::from(mtu));
+    let congestion =
+        settings.congestion_control.direct_controller_factory(INITIAL_WINDOW_PACKETS * u64::from(mtu));
     let idle = IDLE_TIMEOUT.try_into().expect("five seconds fit QUIC's milliseconds");
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(PACKETS_PER_ACK.into());

@@ -32,15 +32,15 @@ pub fn open_endpoint(config: EndpointConfig, socket: UdpSocket) -> io::Result<En
 
 /// Wraps the socket of an endpoint with this configuration.
 pub fn with_small_buffer(config: &EndpointConfig, inner: Arc<dyn AsyncUdpSocket>) -> Arc<dyn AsyncUdpSocket> {
-    let segments = DATAGRAM_BYTES_MAX.div_ceil(config.get_max_udp_payload_size()) as usize;
-    Arc::new(SmallBufferSocket { inner, segments })
+    let packets_per_buffer = DATAGRAM_BYTES_MAX.div_ceil(config.get_max_udp_payload_size()) as usize;
+    Arc::new(SmallBufferSocket { inner, packets_per_buffer })
 }
 
 #[derive(Debug)]
 struct SmallBufferSocket {
     inner: Arc<dyn AsyncUdpSocket>,
     /// The size of one receive buffer, in packets of the maximum size.
-    segments: usize,
+    packets_per_buffer: usize,
 }
 
 impl AsyncUdpSocket for SmallBufferSocket {
@@ -70,7 +70,7 @@ impl AsyncUdpSocket for SmallBufferSocket {
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.inner.max_receive_segments().min(self.segments)
+        self.inner.max_receive_segments().min(self.packets_per_buffer)
     }
 
     fn may_fragment(&self) -> bool {

@@ -10,7 +10,7 @@ use sequor_cli_common::{
     process_lifecycle::print_progress,
     terminal::{
         buffered_stdout::{self, BufferedStdout},
-        humanize::{bytes, format_timestamp},
+        humanize::{format_bytes, format_timestamp},
         sanitize::sanitize,
         table::{RowStyle, Table},
     },
@@ -86,7 +86,7 @@ pub(super) struct DeleteArgs {
     without_database: bool,
 }
 
-pub(super) async fn check(CheckArgs { name, database, config }: CheckArgs) -> Result<(), CliError> {
+pub(super) async fn check_database(CheckArgs { name, database, config }: CheckArgs) -> Result<(), CliError> {
     let table = config.outbox.iter().chain(&config.table).next().and_then(|table| table.rsplit('.').next());
     let name = name.unwrap_or_else(|| {
         table.and_then(|it| self::parse_capture_name(it).ok()).unwrap_or("messages".to_owned())
@@ -94,13 +94,17 @@ pub(super) async fn check(CheckArgs { name, database, config }: CheckArgs) -> Re
     let (database, config) = (database.database(), config.into_config(&name, false));
     let (issues, _, catalog) = check_prerequisites(&database, config.as_ref()).await?;
     let mut text = String::new();
-    for SetupIssue { description: what, sql, is_auto_fixed: is_own } in &issues {
-        text += &match (is_own, &**sql) {
-            (true, sql) => {
-                format!("-- {}. `sequor capture run {name}` will run: {}\n", sanitize(what), sanitize(sql))
+    for SetupIssue { description: what, fix_sql, is_auto_fixed: is_own } in &issues {
+        text += &match (is_own, &**fix_sql) {
+            (true, fix_sql) => {
+                format!(
+                    "-- {}. `sequor capture run {name}` will run: {}\n",
+                    sanitize(what),
+                    sanitize(fix_sql)
+                )
             }
             (false, "") => format!("-- {}\n", sanitize(what)),
-            (false, sql) => format!("-- {}\n{sql};\n", sanitize(what)),
+            (false, fix_sql) => format!("-- {}\n{fix_sql};\n", sanitize(what)),
         };
     }
     for warning in config.iter().zip(&catalog).flat_map(|(config, catalog)| config.upgrade_warnings(catalog))
@@ -116,28 +120,28 @@ pub(super) async fn check(CheckArgs { name, database, config }: CheckArgs) -> Re
         text += &format!("-- {} is ready for {what}\n", sanitize(&database.display_name));
     }
     buffered_stdout::print_best_effort(&text)?;
-    match issues.iter().filter(|issue| !issue.is_auto_fixed).map(|issue| issue.sql.is_empty()).min() {
+    match issues.iter().filter(|issue| !issue.is_auto_fixed).map(|issue| issue.fix_sql.is_empty()).min() {
         None => Ok(()),
         Some(true) => {
-            Err(CliExitCode::Precondition.because("this capture cannot start: see the output above"))
+            Err(CliExitCode::Precondition.with_message("this capture cannot start: see the output above"))
         }
-        Some(false) => Err(CliExitCode::Precondition.because(format!(
+        Some(false) => Err(CliExitCode::Precondition.with_message(format!(
             "{} is not ready: have its administrator run the SQL above",
             database.display_name
         ))),
     }
 }
 
-pub(super) async fn list(args: ListArgs, global: &GlobalArgs) -> Result<(), CliError> {
+pub(super) async fn list_captures(args: ListArgs, global: &GlobalArgs) -> Result<(), CliError> {
     with_client(global, async |client| {
-        let statuses = CdcState::statuses(client).await?;
+        let statuses = CdcState::list_statuses(client).await?;
         let (mut output, mut problems) = (BufferedStdout::new(), Vec::new());
         let mut table = Table::new(["name", "database", "source", "runner", "position", "last read", "lag", "unread \
             WAL", "retained WAL"]);
-        for CdcStatus { capture, heartbeat, heartbeat_age_s: silent_s, runner } in &statuses {
+        for CdcStatus { capture, heartbeat, heartbeat_age_s: silent_s, runner_name: runner } in &statuses {
             let position = capture.position.as_ref().map(|position| Lsn(position.end).to_string());
-            let (unread, retained) = (heartbeat.lag_bytes, heartbeat.retained_bytes);
-            let (read_at, gap) = (format_timestamp(heartbeat.at_ms), capture.gap.as_ref().map(|gap| &gap.description));
+            let (unread, retained) = (heartbeat.lag_bytes, heartbeat.retained_wal_bytes);
+            let (read_at, gap) = (format_timestamp(heartbeat.last_read_at_ms), capture.gap.as_ref().map(|gap| &gap.description));
             if args.output == OutputFormat::Json {
                 output.push_json(&json!({
                     "name": capture.name, "database": capture.database, "source": capture.to_flags(),
@@ -162,24 +166,24 @@ pub(super) async fn list(args: ListArgs, global: &GlobalArgs) -> Result<(), CliE
                 position.unwrap_or_default(),
                 format!("{} ago", humantime::format_duration(Duration::from_secs(*silent_s))),
                 format!("{more}{} s", heartbeat.lag_s),
-                format!("{more}{}", bytes(unread)),
-                format!("{more}{}", bytes(retained)),
+                format!("{more}{}", format_bytes(unread)),
+                format!("{more}{}", format_bytes(retained)),
             ];
-            table.row(if own.is_empty() { RowStyle::Good } else { RowStyle::Bad }, cells.map(|cell| sanitize(&cell)));
+            table.add_row(if own.is_empty() { RowStyle::Good } else { RowStyle::Bad }, cells.map(|cell| sanitize(&cell)));
             problems.extend(own.iter().map(|what| format!("{}: {what}", capture.name)));
         }
         if args.output == OutputFormat::Table && statuses.is_empty() {
             print_progress("there are no captures: start one with `sequor capture run`");
         } else if args.output == OutputFormat::Table {
-            output.buffer().extend_from_slice(table.text(6..).as_bytes());
-            problems.iter().for_each(|problem| output.line(&sanitize(problem)));
+            output.buffer().extend_from_slice(table.render_text(6..).as_bytes());
+            problems.iter().for_each(|problem| output.push_line(&sanitize(problem)));
         }
         output.flush().await
     })
     .await
 }
 
-pub(super) async fn delete(args: DeleteArgs, global: &GlobalArgs) -> Result<(), CliError> {
+pub(super) async fn delete_capture(args: DeleteArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let DeleteArgs { name, database, password_file, without_database } = args;
     let database = database.filter(|_| !without_database);
     let database = database.map(|database| DatabaseArgs { database, password_file }.database());
@@ -199,7 +203,7 @@ pub(super) async fn delete(args: DeleteArgs, global: &GlobalArgs) -> Result<(), 
         };
         let Some((capture, _)) = CdcState::read(client, &name).await? else {
             return Err(CliExitCode::Precondition
-                .because(format!("there is no capture {name}: `sequor capture list` shows them")));
+                .with_message(format!("there is no capture {name}: `sequor capture list` shows them")));
         };
         match &database {
             Some(database) => drop_slot_and_publication(client, &lock, database, &capture).await?,
@@ -209,7 +213,7 @@ pub(super) async fn delete(args: DeleteArgs, global: &GlobalArgs) -> Result<(), 
                 capture.slot
             )),
         }
-        if client.kv().transact(capture.delete(lock.transaction())).await?.failed_compare.is_some() {
+        if client.kv().transact(capture.add_delete_ops(lock.transaction())).await?.failed_compare.is_some() {
             return Err(LockError::Lost.into());
         }
         buffered_stdout::print_best_effort(&format!(
@@ -234,8 +238,8 @@ async fn drop_slot_and_publication(
         .context(|| format!("cannot connect to {}", database.display_name))?;
     let (server, found) =
         (ServerTimelineHistory::query(&mut sql).await?, ReplicationSlot::find(&mut sql, slot).await?);
-    if server.system != capture.system || found.as_ref().is_some_and(|slot| !slot.is_compatible) {
-        return Err(CliExitCode::Precondition.because(format!(
+    if server.system_identifier != capture.system || found.as_ref().is_some_and(|slot| !slot.is_compatible) {
+        return Err(CliExitCode::Precondition.with_message(format!(
             "nothing was deleted: the capture reads {}, but {} is a different database. If the original is gone, \
              pass --without-database",
             capture.database, database.display_name
@@ -247,7 +251,7 @@ async fn drop_slot_and_publication(
         let read = capture.position.as_ref().map_or(found.confirmed_lsn, |position| position.end);
         print_progress(&format!(
             "dropped the slot {slot}, with {} of unread WAL",
-            bytes(server.wal_end.saturating_sub(read))
+            format_bytes(server.wal_end_lsn.saturating_sub(read))
         ));
     }
     let drop = format!("DROP PUBLICATION IF EXISTS {}", quote_identifier(publication));

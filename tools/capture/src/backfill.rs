@@ -18,9 +18,9 @@ use std::{collections::HashMap, time::Duration};
 
 use sequor_capture_state::{BackfillProgress, CdcSchema, CdcTable, LastCapturedTransaction};
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode, cannot},
+    exit_codes::{CliError, CliExitCode, cannot_error},
     process_lifecycle::print_progress,
-    slow_operation_notice::with_progress,
+    slow_operation_notice::with_wait_notices,
     terminal::humanize::format_count,
 };
 use tokio::time::sleep;
@@ -28,11 +28,11 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{
     StopReason,
-    catalog::{Catalog, is_visible_in},
+    catalog::{Catalog, is_visible_in_snapshot},
     column_exclusion::exclude_columns,
-    connection::{Connection, columns},
-    database_log_divergence::gap,
-    database_setup::{CaptureConfig, ensure_ready, quote_identifier},
+    connection::{Connection, into_column_array},
+    database_log_divergence::new_gap,
+    database_setup::{CaptureConfig, ensure_issues_auto_fixable, quote_identifier},
     log_writer::CaptureWriter,
     pgoutput::{ColumnValue, RowChange, StreamMessage, read_row},
     record_mapping::hex,
@@ -42,15 +42,15 @@ use super::{
 };
 
 /// Begins the backfill of the outboxes that wait for one, unless its rows would interrupt a transaction in the log.
-pub(super) async fn prepare(
+pub(super) async fn begin_pending_backfill(
     sql: &mut Connection,
     config: &CaptureConfig,
     writer: &mut CaptureWriter<'_>,
 ) -> Result<(), CliError> {
-    let (since, waiting) = (writer.position().end, writer.capture.waiting_outboxes.clone());
+    let (since, waiting) = (writer.wal_position_mut().end, writer.capture.waiting_outboxes.clone());
     if writer.capture.backfill == BackfillProgress::Done
         && !waiting.is_empty()
-        && !writer.position().is_transaction_open
+        && !writer.wal_position_mut().is_transaction_open
     {
         for id in &waiting {
             if let Some(table) = writer.tables().get(id) {
@@ -62,8 +62,11 @@ pub(super) async fn prepare(
             (BackfillProgress::Pending, waiting, Vec::new());
     }
     if writer.capture.backfill == BackfillProgress::Pending {
-        writer.capture.backfill =
-            if config.backfill { write_to_wal(sql, config, writer).await? } else { BackfillProgress::Done };
+        writer.capture.backfill = if config.backfills_outbox {
+            write_to_wal(sql, config, writer).await?
+        } else {
+            BackfillProgress::Done
+        };
         writer.flush().await?;
     }
     Ok(())
@@ -88,10 +91,10 @@ async fn write_to_wal(
         }
         Ok::<_, CliError>(())
     };
-    with_progress("all open transactions to finish, to read the existing outbox rows", wait).await?;
+    with_wait_notices("all open transactions to finish, to read the existing outbox rows", wait).await?;
     let catalog = Catalog::read(sql, config, ids).await?;
     let tables: Vec<_> = ids.iter().filter_map(|id| catalog.table(*id)).collect();
-    ensure_ready(&config.backfill_issues(&catalog, &tables))?;
+    ensure_issues_auto_fixable(&config.backfill_issues(&catalog, &tables))?;
     if tables.is_empty() {
         return Ok(BackfillProgress::Done);
     }
@@ -100,7 +103,7 @@ async fn write_to_wal(
     let all: Vec<_> = tables.iter().map(|table| &*table.quoted).collect();
     let begin =
         format!("BEGIN ISOLATION LEVEL REPEATABLE READ; LOCK {} IN ACCESS SHARE MODE", all.join(", "));
-    with_progress("a lock on the outbox, to read its existing rows", sql.query_without_timeout(&begin))
+    with_wait_notices("a lock on the outbox, to read its existing rows", sql.query_without_timeout(&begin))
         .await?;
     let catalog = Catalog::read(sql, config, ids).await?;
     let emit = |bytes: &str| format!("pg_logical_emit_message(true, '{BACKFILL_PREFIX}', {bytes})");
@@ -128,19 +131,21 @@ async fn write_to_wal(
             &format!("SELECT {header}; SELECT count({row}) FROM (SELECT * FROM {} {order}) t;", now.quoted);
     }
     copy += "SELECT pg_current_xact_id(), pg_current_snapshot(); COMMIT; SELECT pg_current_wal_flush_lsn() - '0/0'";
-    let mut results = with_progress("the existing outbox rows", sql.query_without_timeout(&copy)).await?;
-    let ([until], [xid, snapshot]) =
-        (columns(results.pop().unwrap_or_default())?, columns(results.pop().unwrap_or_default())?);
+    let mut results = with_wait_notices("the existing outbox rows", sql.query_without_timeout(&copy)).await?;
+    let ([until], [xid, snapshot]) = (
+        into_column_array(results.pop().unwrap_or_default())?,
+        into_column_array(results.pop().unwrap_or_default())?,
+    );
     if results.iter().skip(1).step_by(2).all(|rows| *rows == ["0"]) {
         return Ok(BackfillProgress::Done);
     }
-    let number = |text: &str| text.parse::<u64>().map_err(cannot("parse a number from PostgreSQL"));
+    let number = |text: &str| text.parse::<u64>().map_err(cannot_error("parse a number from PostgreSQL"));
     Ok(BackfillProgress::InWal { xid: number(&xid)? as u32, snapshot, until: number(&until)?, records: 0 })
 }
 
 /// Runs the first pass of the backfill: reads the replication stream up to the end of the copied rows, and appends the
 /// pre-existing rows to the log.
-pub(super) async fn append(reader: &mut ReplicationReader<'_, '_>) -> Result<(), StopReason> {
+pub(super) async fn append_existing_rows(reader: &mut ReplicationReader<'_, '_>) -> Result<(), StopReason> {
     let BackfillProgress::InWal { xid: copy, snapshot, until, records: in_log } =
         reader.writer.capture.backfill.clone()
     else {
@@ -149,18 +154,19 @@ pub(super) async fn append(reader: &mut ReplicationReader<'_, '_>) -> Result<(),
     let (mut inserted, mut table) = (HashMap::<u128, u32>::new(), None);
     let (mut is_copy, mut is_visible, mut time, mut number) = (false, false, 0, 0);
     let unreadable = || {
-        CliExitCode::Error
-            .because("cannot decode the existing outbox rows that the backfill copied into PostgreSQL's WAL")
+        CliExitCode::Error.with_message(
+            "cannot decode the existing outbox rows that the backfill copied into PostgreSQL's WAL",
+        )
     };
     let mut commit = 0;
     loop {
-        match reader.next().await? {
+        match reader.next_message().await? {
             StreamMessage::Begin { commit: at, xid, time_us, .. } if at < until => {
                 (is_copy, is_visible, commit, time) =
-                    (xid == copy, is_visible_in(&snapshot, xid), at, time_us);
+                    (xid == copy, is_visible_in_snapshot(&snapshot, xid), at, time_us);
             }
             StreamMessage::Change { table: id, change: mut change @ RowChange::Insert(_) } if is_visible => {
-                reader.convert(&mut change).await?;
+                reader.convert_to_utf8(&mut change).await?;
                 // The second pass appends the rows that were inserted from `since` on.
                 let stored = reader.writer.tables().get(&id).filter(|table| commit >= table.since);
                 if let (Some(stored), Some(relation), RowChange::Insert(row)) =
@@ -195,7 +201,7 @@ pub(super) async fn append(reader: &mut ReplicationReader<'_, '_>) -> Result<(),
                 number += 1;
                 if number > in_log {
                     let at = LastCapturedTransaction { commit: 0, time_us: time, records: number };
-                    let (_, record) = reader.map(table, &RowChange::Insert(row), at)?;
+                    let (_, record) = reader.map_to_records(table, &RowChange::Insert(row), at)?;
                     reader.writer.push(&with_position(record, at, true)).await?;
                     if let BackfillProgress::InWal { records, .. } = &mut reader.writer.capture.backfill {
                         *records = number;
@@ -225,7 +231,7 @@ fn on_copy_lost(backfill: &mut BackfillProgress, in_log: u64) -> Result<(), Stop
         return Ok(());
     }
     *backfill = BackfillProgress::Done;
-    Err(gap(format!(
+    Err(new_gap(format!(
         "the database has lost its copy of the existing outbox rows. The log has the first {}, and the rest are \
          missing",
         format_count(in_log, "row")

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use sequor_cli_common::exit_codes::{CliError, cannot};
+use sequor_cli_common::exit_codes::{CliError, cannot_error};
 use sequor_postgres::quote_literal;
 use serde::Deserialize;
 use xxhash_rust::xxh3::xxh3_64;
@@ -128,7 +128,7 @@ impl Catalog {
     }
 
     /// Reads the catalog for one table.
-    pub(super) async fn read_one(
+    pub(super) async fn read_for_table(
         sql: &mut Connection,
         config: &CaptureConfig,
         id: u32,
@@ -144,7 +144,7 @@ impl Catalog {
     ) -> Result<Self, CliError> {
         let names: Vec<_> = names.iter().map(|name| quote_literal(name)).collect();
         // PostgreSQL 14 cannot publish a schema.
-        let schemas = match sql.version {
+        let schemas = match sql.server_major_version {
             14 => "SELECT 0::oid AS oid, 0::oid AS pnpubid, 0::oid AS pnnspid",
             _ => "SELECT oid, pnpubid, pnnspid FROM pg_publication_namespace",
         };
@@ -159,7 +159,7 @@ impl Catalog {
                 include_str!("catalog.sql")
             ))
             .await?;
-        serde_json::from_str(&json).map_err(cannot("read the database's catalog"))
+        serde_json::from_str(&json).map_err(cannot_error("read the database's catalog"))
     }
 
     pub(super) fn table(&self, id: u32) -> Option<&CatalogTable> {
@@ -167,13 +167,13 @@ impl Catalog {
     }
 
     /// Returns the name on the command line that refers to the table `id`.
-    pub(super) fn given_name(&self, id: u32) -> Option<&str> {
+    pub(super) fn command_line_name(&self, id: u32) -> Option<&str> {
         self.names.iter().find(|name| name.table == Some(id)).map(|name| &*name.given)
     }
 
     /// Returns the tables that the names on the command line refer to.
-    pub(super) fn named_tables(&self) -> impl Iterator<Item = &CatalogTable> {
-        self.tables.iter().filter(|table| self.given_name(table.id).is_some())
+    pub(super) fn command_line_tables(&self) -> impl Iterator<Item = &CatalogTable> {
+        self.tables.iter().filter(|table| self.command_line_name(table.id).is_some())
     }
 
     /// Returns the publication's fingerprint, or an empty string if it does not exist.
@@ -195,7 +195,7 @@ impl CatalogColumn {
 }
 
 impl CatalogTable {
-    pub(super) fn root(&self) -> &TablePart {
+    pub(super) fn root_part(&self) -> &TablePart {
         &self.parts[0]
     }
 
@@ -210,16 +210,16 @@ impl CatalogTable {
         format!("{:?} {:?}", self.published_by, unpublished.map(|part| part.id).collect::<Vec<_>>())
     }
 
-    pub(super) fn files(&self) -> BTreeMap<u32, u32> {
+    pub(super) fn file_nodes_by_part(&self) -> BTreeMap<u32, u32> {
         self.parts.iter().map(|part| (part.id, part.file)).collect()
     }
 
-    pub(super) fn attachments(&self) -> BTreeMap<u32, u32> {
+    pub(super) fn attach_xids_by_part(&self) -> BTreeMap<u32, u32> {
         self.parts.iter().filter_map(|part| Some((part.id, part.attached_xid?))).collect()
     }
 
-    /// Returns whether a part was rewritten or truncated since the table had these `files`.
-    pub(super) fn has_new_file(&self, files: &BTreeMap<u32, u32>) -> bool {
+    /// Returns whether a part was rewritten or truncated since the table had these `file_nodes_by_part`.
+    pub(super) fn has_rewritten_part(&self, files: &BTreeMap<u32, u32>) -> bool {
         self.parts.iter().any(|part| files.get(&part.id).is_some_and(|file| *file != part.file))
     }
 
@@ -229,16 +229,16 @@ impl CatalogTable {
 }
 
 /// Returns whether the transaction `xid` got its ID before the transaction `other`. IDs wrap around.
-pub(super) fn precedes(xid: u32, other: u32) -> bool {
+pub(super) fn xid_precedes(xid: u32, other: u32) -> bool {
     xid.wrapping_sub(other).cast_signed() < 0
 }
 
 /// Returns whether the committed transaction `xid` is visible in a snapshot (`xmin:xmax:xip,xip`). The stream carries
 /// only the low 32 bits of an ID.
-pub(super) fn is_visible_in(snapshot: &str, xid: u32) -> bool {
+pub(super) fn is_visible_in_snapshot(snapshot: &str, xid: u32) -> bool {
     let mut ids =
         snapshot.split([':', ',']).skip(1).filter_map(|id| id.parse::<u64>().ok()).map(|id| id as u32);
-    ids.next().is_some_and(|next| precedes(xid, next)) && ids.all(|open| open != xid)
+    ids.next().is_some_and(|next| xid_precedes(xid, next)) && ids.all(|open| open != xid)
 }
 
 #[cfg(test)]
@@ -247,9 +247,9 @@ mod tests {
 
     #[test]
     fn snapshot_visibility_handles_xid_wraparound() {
-        let seen = |snapshot| [9, 10, 11, 12, 13].map(|xid| is_visible_in(snapshot, xid));
+        let seen = |snapshot| [9, 10, 11, 12, 13].map(|xid| is_visible_in_snapshot(snapshot, xid));
         assert_eq!(seen("10:13:10,12"), [true, false, true, false, false]);
         assert_eq!(seen("4294967306:4294967306:"), [true, false, false, false, false]);
-        assert!(is_visible_in("4294967306:4294967306:", u32::MAX));
+        assert!(is_visible_in_snapshot("4294967306:4294967306:", u32::MAX));
     }
 }

@@ -17,7 +17,10 @@ pub(super) fn matches_column(pattern: &str, table: &str, column: &str) -> bool {
 }
 
 /// Returns the patterns of an `--exclude-column` argument: the argument itself, and its aliases.
-pub(super) fn patterns<'a>(capture: &'a CdcState, argument: &'a str) -> impl Iterator<Item = &'a str> {
+pub(super) fn patterns_with_aliases<'a>(
+    capture: &'a CdcState,
+    argument: &'a str,
+) -> impl Iterator<Item = &'a str> {
     let aliases = capture.exclusion_aliases.iter().filter(move |alias| alias.argument == argument);
     aliases.map(|alias| &*alias.pattern).chain([argument])
 }
@@ -41,7 +44,7 @@ pub(super) fn exclude_columns(
         };
         let excludes = |argument: &&String| {
             before.is_some_and(|it| it.excluded_by.as_ref() == Some(*argument))
-                || patterns(capture, argument).any(matches)
+                || patterns_with_aliases(capture, argument).any(matches)
         };
         column.excluded_by = capture.excluded_columns.iter().find(excludes).cloned();
     }
@@ -54,7 +57,7 @@ pub(super) fn store_aliases(capture: &mut CdcState, earlier_name: Option<&str>, 
     // The exclusion of a column that does not exist at the moment also moves with its table.
     if let Some(earlier) = earlier_name.filter(|earlier| *earlier != schema.name) {
         for argument in &capture.excluded_columns {
-            let columns = patterns(capture, argument).filter_map(|pattern| {
+            let columns = patterns_with_aliases(capture, argument).filter_map(|pattern| {
                 let (_, column) = pattern.rsplit_once('.')?;
                 matches_column(pattern, earlier, column).then(|| (argument.clone(), column.to_owned()))
             });

@@ -108,7 +108,7 @@ impl HasExitCode for PostgresError {
 
 type Result<T> = std::result::Result<T, PostgresError>;
 
-fn fatal(reason: impl fmt::Display) -> PostgresError {
+fn fatal_error(reason: impl fmt::Display) -> PostgresError {
     PostgresError::Fatal(reason.to_string())
 }
 
@@ -126,15 +126,16 @@ pub(super) struct SourceDatabase {
     pub(super) display_name: String,
     /// A file with the password. It is read for each connection, because the password may have been rotated.
     pub(super) password_file: Option<PathBuf>,
-    /// The first `skipped_hosts` hosts in the address are tried last.
-    pub(super) skipped_hosts: usize,
+    /// The first `host_rotation_count` hosts in the address are tried last.
+    pub(super) host_rotation_count: usize,
 }
 
 impl SourceDatabase {
     fn password(&self, options: &PgConnectOptions) -> Result<Vec<u8>> {
         if let Some(file) = &self.password_file {
             let text = fs::read_to_string(file);
-            let text = text.map_err(|error| fatal(format!("cannot read {}: {error}", file.display())))?;
+            let text =
+                text.map_err(|error| fatal_error(format!("cannot read {}: {error}", file.display())))?;
             return Ok(text.trim_end_matches(['\r', '\n']).into());
         }
         let given = options
@@ -142,7 +143,9 @@ impl SourceDatabase {
             .get_password()
             .map(Vec::from)
             .or_else(|| env::var("PGPASSWORD").ok().map(Vec::from));
-        given.ok_or_else(|| fatal("the server requires a password: set PGPASSWORD, or pass --password-file"))
+        given.ok_or_else(|| {
+            fatal_error("the server requires a password: set PGPASSWORD, or pass --password-file")
+        })
     }
 
     /// Returns the number of hosts in the address.
@@ -152,18 +155,22 @@ impl SourceDatabase {
 
     /// Connects to the first host in the address that is not a standby. `name` is the `application_name`.
     pub(super) async fn connect(&self, name: &str, replicates: bool) -> Result<Connection> {
-        let options = PgConnectOptions::parse(&self.url).map_err(fatal)?;
-        let (config, mut last) = (&options.config, fatal("the address names no host"));
+        let options = PgConnectOptions::parse(&self.url).map_err(fatal_error)?;
+        let (config, mut last) = (&options.config, fatal_error("the address names no host"));
         let hosts = config.get_hosts();
-        for (at, host) in
-            hosts.iter().enumerate().cycle().skip(self.skipped_hosts % hosts.len().max(1)).take(hosts.len())
+        for (at, host) in hosts
+            .iter()
+            .enumerate()
+            .cycle()
+            .skip(self.host_rotation_count % hosts.len().max(1))
+            .take(hosts.len())
         {
             let attempt = async {
                 let (socket, certificate) = open_socket(&options, at, host).await?;
                 let mut connection = Connection {
                     socket,
-                    received: BytesMut::new(),
-                    version: 0,
+                    receive_buffer: BytesMut::new(),
+                    server_major_version: 0,
                     encoding: String::new(),
                     last_warning: String::new(),
                 };
@@ -226,13 +233,13 @@ async fn open_socket(
     if tcp.read_u8().await? != b'S' {
         return match config.get_ssl_mode() {
             SslMode::Prefer => Ok((Box::new(tcp), None)),
-            _ => Err(fatal("the address requires TLS, but the server does not support it")),
+            _ => Err(fatal_error("the address requires TLS, but the server does not support it")),
         };
     }
-    let connector = TlsConnector::from(Arc::new(options.tls.config().map_err(fatal)?));
-    let tls = connector.connect(ServerName::try_from(host.clone()).map_err(fatal)?, tcp).await;
+    let connector = TlsConnector::from(Arc::new(options.tls.config().map_err(fatal_error)?));
+    let tls = connector.connect(ServerName::try_from(host.clone()).map_err(fatal_error)?, tcp).await;
     let tls = tls.map_err(|error| match error.kind() {
-        io::ErrorKind::InvalidData => fatal(error),
+        io::ErrorKind::InvalidData => fatal_error(error),
         _ => error.into(),
     })?;
     let certificate = tls.get_ref().1.peer_certificates().and_then(<[_]>::first).map(|it| it.to_vec());
@@ -256,9 +263,9 @@ fn channel_binding(certificate: &[u8]) -> Option<Vec<u8>> {
 pub(super) struct Connection {
     socket: Box<dyn PostgresStream>,
     /// The receive buffer. It grows to the size of the largest row, which PostgreSQL keeps below 1 GiB.
-    received: BytesMut,
+    receive_buffer: BytesMut,
     /// The server's major version.
-    pub(super) version: u32,
+    pub(super) server_major_version: u32,
     /// The database's encoding.
     encoding: String,
     /// The last warning from the stream, to suppress repeats.
@@ -271,7 +278,7 @@ pub(super) type Row = Vec<String>;
 impl Connection {
     async fn send(&mut self, write: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> Result<()> {
         let mut message = BytesMut::new();
-        write(&mut message).map_err(fatal)?;
+        write(&mut message).map_err(fatal_error)?;
         with_timeout(RESPONSE_TIMEOUT, async {
             self.socket.write_all(&message).await?;
             Ok(self.socket.flush().await?)
@@ -280,9 +287,9 @@ impl Connection {
     }
 
     /// Waits for more bytes. Cancel safe.
-    pub(super) async fn fill(&mut self) -> Result<()> {
-        self.received.reserve(READ_BYTES);
-        match self.socket.read_buf(&mut self.received).await? {
+    pub(super) async fn fill_receive_buffer(&mut self) -> Result<()> {
+        self.receive_buffer.reserve(READ_BYTES);
+        match self.socket.read_buf(&mut self.receive_buffer).await? {
             0 => Err(io::Error::other("the server has closed the connection").into()),
             _ => Ok(()),
         }
@@ -292,27 +299,27 @@ impl Connection {
     fn try_parse_message(&mut self) -> Result<Option<Message>> {
         // `postgres-protocol` cannot parse CopyBothResponse, the message that starts a replication stream. Its content
         // is not needed.
-        if let Some(header) = Header::parse(&self.received)?.filter(|header| header.tag() == b'W') {
+        if let Some(header) = Header::parse(&self.receive_buffer)?.filter(|header| header.tag() == b'W') {
             let length = 1 + header.len() as usize;
-            if self.received.len() < length {
+            if self.receive_buffer.len() < length {
                 return Ok(None);
             }
-            self.received.advance(length);
+            self.receive_buffer.advance(length);
             return Ok(Some(Message::NoData));
         }
-        match Message::parse(&mut self.received)
-            .map_err(|error| fatal(format!("the server does not speak the PostgreSQL protocol: {error}")))?
-        {
+        match Message::parse(&mut self.receive_buffer).map_err(|error| {
+            fatal_error(format!("the server does not speak the PostgreSQL protocol: {error}"))
+        })? {
             Some(Message::ErrorResponse(body)) => Err(PostgresError::from_fields(body.fields())),
             message => Ok(message),
         }
     }
 
-    async fn next(&mut self) -> Result<Message> {
+    async fn next_message(&mut self) -> Result<Message> {
         loop {
             match self.try_parse_message()? {
                 Some(message) => return Ok(message),
-                None => self.fill().await?,
+                None => self.fill_receive_buffer().await?,
             }
         }
     }
@@ -320,7 +327,7 @@ impl Connection {
     async fn send_startup(&mut self, options: &PgConnectOptions, name: &str, replicates: bool) -> Result<()> {
         let config = &options.config;
         let params = [
-            ("user", Some(&*user(options)?)),
+            ("user", Some(&*login_user_name(options)?)),
             ("database", config.get_dbname()),
             ("options", config.get_options()),
             ("application_name", Some(name)),
@@ -340,9 +347,10 @@ impl Connection {
     ) -> Result<()> {
         let mode = options.config.get_channel_binding();
         let (mut scram, mut is_bound) = (None, false);
-        let unbound = || fatal("the address requires channel binding, but the server does not offer it");
+        let unbound =
+            || fatal_error("the address requires channel binding, but the server does not offer it");
         loop {
-            match self.next().await? {
+            match self.next_message().await? {
                 Message::AuthenticationSasl(body) => {
                     let is_offered = body.mechanisms().any(|it| Ok(it == sasl::SCRAM_SHA_256_PLUS))?;
                     let (mechanism, channel) =
@@ -359,11 +367,11 @@ impl Connection {
                         .await?;
                 }
                 Message::AuthenticationSaslContinue(body) if let Some(scram) = &mut scram => {
-                    scram.update(body.data()).map_err(fatal)?;
+                    scram.update(body.data()).map_err(fatal_error)?;
                     self.send(|out| frontend::sasl_response(scram.message(), out)).await?;
                 }
                 Message::AuthenticationSaslFinal(body) if let Some(mut scram) = scram.take() => {
-                    scram.finish(body.data()).map_err(fatal)?;
+                    scram.finish(body.data()).map_err(fatal_error)?;
                     is_bound = true;
                 }
                 _ if mode == ChannelBinding::Require && !is_bound => return Err(unbound()),
@@ -372,12 +380,20 @@ impl Connection {
                     self.send(|out| frontend::password_message(&password, out)).await?;
                 }
                 Message::AuthenticationMd5Password(body) => {
-                    let hash = md5_hash(user(options)?.as_bytes(), &database.password(options)?, body.salt());
+                    let hash = md5_hash(
+                        login_user_name(options)?.as_bytes(),
+                        &database.password(options)?,
+                        body.salt(),
+                    );
                     self.send(|out| frontend::password_message(hash.as_bytes(), out)).await?;
                 }
                 Message::AuthenticationOk if scram.is_none() => return self.init_session().await,
                 Message::NoticeResponse(_) => {}
-                _ => return Err(fatal("the server requires an authentication method other than a password")),
+                _ => {
+                    return Err(fatal_error(
+                        "the server requires an authentication method other than a password",
+                    ));
+                }
             }
         }
     }
@@ -385,11 +401,11 @@ impl Connection {
     /// Reads the server's parameters, and applies the session settings.
     async fn init_session(&mut self) -> Result<()> {
         loop {
-            match self.next().await? {
+            match self.next_message().await? {
                 Message::ParameterStatus(status) => match (status.name()?, status.value()?) {
                     ("server_version", version) => {
                         let major = version.split(|ch: char| !ch.is_ascii_digit()).next();
-                        self.version = major.and_then(|major| major.parse().ok()).unwrap_or(0);
+                        self.server_major_version = major.and_then(|major| major.parse().ok()).unwrap_or(0);
                     }
                     ("server_encoding", encoding) => encoding.clone_into(&mut self.encoding),
                     ("in_hot_standby", "on") => {
@@ -401,17 +417,17 @@ impl Connection {
                 _ => {}
             }
         }
-        if self.version < 14 {
-            return Err(fatal(format!(
+        if self.server_major_version < 14 {
+            return Err(fatal_error(format!(
                 "the server is PostgreSQL {}, but a capture needs 14 or newer",
-                self.version
+                self.server_major_version
             )));
         }
         let all = SETTINGS.map(|(name, value)| format!("SET {name} = '{value}';")).concat();
         // For SQL_ASCII, the server would only validate the text, and end the stream at an invalid byte.
-        let encoding = if self.converts_text() { "UTF8" } else { &self.encoding };
+        let encoding = if self.needs_utf8_conversion() { "UTF8" } else { &self.encoding };
         self.query(&format!("{all} SET client_encoding = '{encoding}'")).await?;
-        if self.version >= 17 {
+        if self.server_major_version >= 17 {
             self.query("SET transaction_timeout = 0").await?;
         }
         // Makes a query that waits for a lock end when its client disconnects. Not every platform supports this
@@ -423,7 +439,7 @@ impl Connection {
     }
 
     /// Returns whether text has to be converted from the database's encoding to UTF-8.
-    pub(super) fn converts_text(&self) -> bool {
+    pub(super) fn needs_utf8_conversion(&self) -> bool {
         !matches!(&*self.encoding, "UTF8" | "SQL_ASCII")
     }
 
@@ -437,7 +453,7 @@ impl Connection {
         self.send(|out| frontend::query(sql, out)).await?;
         let (mut rows, mut rejected) = (Vec::new(), None);
         loop {
-            match self.next().await {
+            match self.next_message().await {
                 Ok(Message::DataRow(row)) => {
                     let text = |range| String::from_utf8_lossy(&row.buffer()[range]).into_owned();
                     rows.push(row.ranges().map(|range| Ok(range.map(text).unwrap_or_default())).collect()?);
@@ -458,15 +474,15 @@ impl Connection {
 
     /// Runs a query and returns its first row, if any.
     pub(super) async fn query_opt<const N: usize>(&mut self, sql: &str) -> Result<Option<[String; N]>> {
-        self.query(sql).await?.into_iter().next().map(columns).transpose()
+        self.query(sql).await?.into_iter().next().map(into_column_array).transpose()
     }
 
     /// Runs a query that always returns a row, and returns that row.
     pub(super) async fn query_one<const N: usize>(&mut self, sql: &str) -> Result<[String; N]> {
-        columns(self.query(sql).await?.into_iter().next().unwrap_or_default())
+        into_column_array(self.query(sql).await?.into_iter().next().unwrap_or_default())
     }
 
-    /// Returns the next replication message, if it has been received completely. [`Connection::fill`] waits for more
+    /// Returns the next replication message, if it has been received completely. [`Connection::fill_receive_buffer`] waits for more
     /// data.
     pub(super) fn try_recv_copy_data(&mut self) -> Result<Option<Bytes>> {
         loop {
@@ -495,12 +511,13 @@ impl Connection {
 }
 
 /// Converts a row to an array of exactly `N` columns.
-pub(super) fn columns<const N: usize>(row: Row) -> Result<[String; N]> {
-    row.try_into().map_err(|row| fatal(format!("expected {N} columns in the server's response: {row:?}")))
+pub(super) fn into_column_array<const N: usize>(row: Row) -> Result<[String; N]> {
+    row.try_into()
+        .map_err(|row| fatal_error(format!("expected {N} columns in the server's response: {row:?}")))
 }
 
-fn user(options: &PgConnectOptions) -> Result<String> {
+fn login_user_name(options: &PgConnectOptions) -> Result<String> {
     let named = options.config.get_user().map(str::to_owned);
     let named = named.or_else(|| env::var("PGUSER").or_else(|_| env::var("USER")).ok());
-    named.ok_or_else(|| fatal("the address has no user: use postgres://USER@HOST/NAME"))
+    named.ok_or_else(|| fatal_error("the address has no user: use postgres://USER@HOST/NAME"))
 }

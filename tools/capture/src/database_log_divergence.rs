@@ -31,10 +31,10 @@ use super::{
 /// A server's system identifier, timeline and WAL position.
 #[derive(Clone, Debug)]
 pub(super) struct ServerTimelineHistory {
-    pub(super) system: String,
+    pub(super) system_identifier: String,
     pub(super) timeline: u32,
     /// The LSN at which the server's WAL ends.
-    pub(super) wal_end: u64,
+    pub(super) wal_end_lsn: u64,
     /// The previous timelines, each with the LSN at which the server switched away from it.
     earlier_timelines: Vec<(u32, u64)>,
 }
@@ -42,7 +42,7 @@ pub(super) struct ServerTimelineHistory {
 impl ServerTimelineHistory {
     /// Queries the server over a replication connection.
     pub(super) async fn query(stream: &mut Connection) -> Result<Self, CliError> {
-        let [system, timeline, end, _database] = stream.query_one("IDENTIFY_SYSTEM").await?;
+        let [system_identifier, timeline, end, _database] = stream.query_one("IDENTIFY_SYSTEM").await?;
         let (timeline, Lsn(end)) = (timeline.parse().unwrap_or(1), end.parse().unwrap_or_default());
         let mut earlier = Vec::new();
         if timeline > 1 {
@@ -57,17 +57,17 @@ impl ServerTimelineHistory {
             };
             earlier.extend(lines.lines().filter_map(read));
         }
-        Ok(Self { system, timeline, wal_end: end, earlier_timelines: earlier })
+        Ok(Self { system_identifier, timeline, wal_end_lsn: end, earlier_timelines: earlier })
     }
 
     /// Maps `position` to this server's timeline. Returns a gap if the server lacks changes that the log contains.
     pub(super) fn resume_position(&self, position: &SourceWalPosition) -> Result<SourceWalPosition, CdcGap> {
         let was = position.timeline;
         let (shared, how) = match self.earlier_timelines.iter().find(|(timeline, _)| *timeline == was) {
-            _ if was == self.timeline => (self.wal_end, "its WAL ends".to_owned()),
+            _ if was == self.timeline => (self.wal_end_lsn, "its WAL ends".to_owned()),
             Some((_, left)) => (*left, format!("it switched away from timeline {was}")),
             None => {
-                return Err(gap(format!(
+                return Err(new_gap(format!(
                     "the database is on timeline {}, which does not descend from timeline {was} that the capture \
                      has read. It is a former primary or a copy. The log may contain changes that the database \
                      lacks",
@@ -76,7 +76,9 @@ impl ServerTimelineHistory {
             }
         };
         match position.last {
-            Some(last) if shared <= last.commit => Err(diverged(&format!("{how} at {}", Lsn(shared)), last)),
+            Some(last) if shared <= last.commit => {
+                Err(divergence_gap(&format!("{how} at {}", Lsn(shared)), last))
+            }
             _ => Ok(SourceWalPosition {
                 timeline: self.timeline,
                 end: position.end.min(shared),
@@ -86,12 +88,12 @@ impl ServerTimelineHistory {
     }
 }
 
-pub(super) fn gap(description: String) -> CdcGap {
+pub(super) fn new_gap(description: String) -> CdcGap {
     CdcGap { description, is_undecodable: false }
 }
 
-fn diverged(how: &str, last: LastCapturedTransaction) -> CdcGap {
-    gap(format!(
+fn divergence_gap(how: &str, last: LastCapturedTransaction) -> CdcGap {
+    new_gap(format!(
         "the database's history has diverged: {how}, but the log has a transaction at {}, committed {}. The \
          database was restored, or a lagging standby was promoted. The log keeps changes that the database has lost",
         Lsn(last.commit),
@@ -115,15 +117,15 @@ pub(super) fn check_slot(
 ) -> Result<ReplicationSlot, CdcGap> {
     let since = describe_position(position);
     match slot {
-        None => Err(gap(format!(
+        None => Err(new_gap(format!(
             "the slot {name} no longer exists: it was dropped, or it was not carried over to this server. All \
              changes {since} are missing"
         ))),
-        Some(slot) if slot.is_lost => Err(gap(format!(
+        Some(slot) if slot.is_invalidated => Err(new_gap(format!(
             "PostgreSQL invalidated the slot {name}, for example because it exceeded max_slot_wal_keep_size. All \
              changes {since} are missing"
         ))),
-        Some(slot) if slot.confirmed_lsn > position.end => Err(gap(format!(
+        Some(slot) if slot.confirmed_lsn > position.end => Err(new_gap(format!(
             "the slot {name} is ahead of the log: the cluster was restored from a backup, or another client read \
              or recreated the slot. The changes {since} up to {} are missing",
             Lsn(slot.confirmed_lsn)
@@ -153,7 +155,7 @@ pub(super) fn check_publication(
         ),
         (_, None) => return Ok(()),
     };
-    Err(gap(format!("the publication {name} {how}. Changes since then may be missing")))
+    Err(new_gap(format!("the publication {name} {how}. Changes since then may be missing")))
 }
 
 /// Deduplicates the start of a stream, which replays transactions that are already in the log. A slot often lags by a
@@ -164,7 +166,7 @@ pub(super) struct ReplayDeduplicator {
     last_in_log: Option<LastCapturedTransaction>,
     /// Used when resuming after a gap: the number of records already in the log for each commit, keyed by the commit's
     /// LSN and its time in milliseconds.
-    records_in_log: HashMap<(u64, i64), u64>,
+    logged_records_by_commit: HashMap<(u64, i64), u64>,
 }
 
 impl ReplayDeduplicator {
@@ -175,45 +177,50 @@ impl ReplayDeduplicator {
         slot: &ReplicationSlot,
     ) -> Result<Self, CliError> {
         let awaited = position.last.filter(|last| slot.confirmed_lsn <= last.commit);
-        let mut replay = Self { last_in_log: awaited, records_in_log: HashMap::new() };
+        let mut replay = Self { last_in_log: awaited, logged_records_by_commit: HashMap::new() };
         if slot.confirmed_lsn < position.uncertain_until {
-            let read = replay.read_log(client, capture, slot.confirmed_lsn).await;
+            let read = replay.load_logged_changes(client, capture, slot.confirmed_lsn).await;
             read.context(|| "cannot scan the log for changes from the database's new history".to_owned())?;
         }
         Ok(replay)
     }
 
     /// Finds the capture's changes that commit at or after the LSN `from`.
-    async fn read_log(&mut self, client: &Client, capture: &CdcState, from: u64) -> Result<(), CliError> {
+    async fn load_logged_changes(
+        &mut self,
+        client: &Client,
+        capture: &CdcState,
+        from: u64,
+    ) -> Result<(), CliError> {
         let log = client.end().await?;
         let producer = Some(CdcState::producer_name(&capture.name));
         let filter = RecordFilter { producer, ..RecordFilter::default() };
         let mut tail = client.tail_filtered(log.first, filter.clone()).await?;
         while let Some(found) = tail.next_before(log.end).await? {
-            self.note(&found, from);
+            self.track_logged_record(&found, from);
         }
         // A topic can keep records that were trimmed from the log, and its readers must not get them again.
         let Some(prefix) = &capture.topic_prefix else { return Ok(()) };
-        for topic in client.topics(&format!("{prefix}.")).await? {
+        for topic in client.topics().list(&format!("{prefix}.")).await? {
             let filter = RecordFilter { topic: Some(topic.name), ..filter.clone() };
             let mut tail = client.tail_filtered(topic.first, filter).await?;
             while let Some(found) = tail.next_before(topic.end).await?
                 && found.log_offset() < log.first
             {
-                self.note(&found, from);
+                self.track_logged_record(&found, from);
             }
         }
         Ok(())
     }
 
     /// Notes that the log has a record and all earlier ones of its transaction, unless that commits before `from`.
-    fn note(&mut self, found: &TailRecord, from: u64) {
+    fn track_logged_record(&mut self, found: &TailRecord, from: u64) {
         let position = found.header("at").and_then(|at| {
             let (commit, number) = str::from_utf8(at).ok()?.rsplit_once('/')?;
             Some((commit.parse::<Lsn>().ok()?.0, number.parse().ok()?))
         });
         if let Some((commit, number)) = position.filter(|(commit, _)| *commit >= from) {
-            let in_log = self.records_in_log.entry((commit, found.timestamp)).or_default();
+            let in_log = self.logged_records_by_commit.entry((commit, found.timestamp)).or_default();
             *in_log = (*in_log).max(number);
         }
     }
@@ -224,8 +231,8 @@ impl ReplayDeduplicator {
     }
 
     /// Handles the start of a transaction. Returns how many of its records are already in the log (`u64::MAX` for all).
-    pub(super) fn begin(&mut self, commit: u64, time_us: i64) -> Result<u64, CdcGap> {
-        let in_log = self.records_in_log.get(&(commit, time_us / 1000)).copied().unwrap_or(0);
+    pub(super) fn begin_transaction(&mut self, commit: u64, time_us: i64) -> Result<u64, CdcGap> {
+        let in_log = self.logged_records_by_commit.get(&(commit, time_us / 1000)).copied().unwrap_or(0);
         let Some(last) = self.last_in_log else { return Ok(in_log) };
         match commit.cmp(&last.commit) {
             Ordering::Less => Ok(u64::MAX),
@@ -233,16 +240,16 @@ impl ReplayDeduplicator {
                 self.last_in_log = None;
                 Ok(last.records)
             }
-            _ => self.check_reached(u64::MAX).map(|()| 0),
+            _ => self.check_no_commit_missed(u64::MAX).map(|()| 0),
         }
     }
 
     /// Called when the replication stream has delivered all transactions that commit before `end`. Returns a gap if the
     /// log's last transaction was not among them.
-    pub(super) fn check_reached(&self, end: u64) -> Result<(), CdcGap> {
+    pub(super) fn check_no_commit_missed(&self, end: u64) -> Result<(), CdcGap> {
         match self.last_in_log {
             Some(last) if last.commit < end => {
-                Err(diverged("its WAL has different content at that position", last))
+                Err(divergence_gap("its WAL has different content at that position", last))
             }
             _ => Ok(()),
         }
@@ -259,13 +266,17 @@ mod tests {
     fn replay_must_reach_the_last_logged_transaction_regardless_of_clocks() {
         let replay = || ReplayDeduplicator { last_in_log: Some(LAST), ..ReplayDeduplicator::default() };
         let mut same = replay();
-        assert_eq!(same.begin(90, 9_000_000), Ok(u64::MAX), "commit times do not determine the order");
-        assert_eq!((same.check_reached(100), same.is_finished()), (Ok(()), false));
-        assert_eq!((same.begin(100, 5000), same.begin(101, 0)), (Ok(3), Ok(0)));
+        assert_eq!(
+            same.begin_transaction(90, 9_000_000),
+            Ok(u64::MAX),
+            "commit times do not determine the order"
+        );
+        assert_eq!((same.check_no_commit_missed(100), same.is_finished()), (Ok(()), false));
+        assert_eq!((same.begin_transaction(100, 5000), same.begin_transaction(101, 0)), (Ok(3), Ok(0)));
         assert!(
-            replay().begin(100, 5001).is_err()
-                && replay().begin(101, 5000).is_err()
-                && replay().check_reached(101).is_err()
+            replay().begin_transaction(100, 5001).is_err()
+                && replay().begin_transaction(101, 5000).is_err()
+                && replay().check_no_commit_missed(101).is_err()
         );
     }
 
@@ -274,9 +285,9 @@ mod tests {
         let position =
             SourceWalPosition { timeline: 1, end: 300, last: Some(LAST), ..SourceWalPosition::default() };
         let promoted = |left| ServerTimelineHistory {
-            system: String::new(),
+            system_identifier: String::new(),
             timeline: 2,
-            wal_end: 900,
+            wal_end_lsn: 900,
             earlier_timelines: vec![(1, left)],
         };
         assert_eq!(

@@ -7,7 +7,7 @@ use sequor_capture_state::CdcSource;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     process_lifecycle::print_progress,
-    slow_operation_notice::with_progress,
+    slow_operation_notice::with_wait_notices,
 };
 use sequor_postgres::quote_literal;
 
@@ -30,9 +30,9 @@ pub(super) struct CaptureConfig {
     pub(super) slot: String,
     pub(super) publication: String,
     /// Whether to backfill the rows that are already in an outbox.
-    pub(super) backfill: bool,
+    pub(super) backfills_outbox: bool,
     /// Whether to write a placeholder, instead of stopping, if a change does not fit into a record.
-    pub(super) skips_unfit: bool,
+    pub(super) skips_unfit_changes: bool,
     /// Whether the user has declared that no row moves between the partitions of an outbox.
     pub(super) allows_partitioned_outbox: bool,
 }
@@ -42,18 +42,18 @@ pub(super) struct CaptureConfig {
 pub(super) struct SetupIssue {
     pub(super) description: String,
     /// The SQL that fixes the issue, or an empty string if SQL cannot fix it.
-    pub(super) sql: String,
+    pub(super) fix_sql: String,
     /// Whether the capture fixes the issue by running `sql` itself.
     pub(super) is_auto_fixed: bool,
 }
 
 pub(super) fn setup_issue(what: impl Into<String>, sql: impl Into<String>) -> SetupIssue {
-    SetupIssue { description: what.into(), sql: sql.into(), is_auto_fixed: false }
+    SetupIssue { description: what.into(), fix_sql: sql.into(), is_auto_fixed: false }
 }
 
 impl fmt::Display for SetupIssue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &*self.sql {
+        match &*self.fix_sql {
             "" => f.write_str(&self.description),
             sql => write!(f, "{}. An administrator can run: {sql};", self.description),
         }
@@ -68,11 +68,11 @@ pub(super) struct ReplicationSlot {
     /// The slot's `restart_lsn`, from which the server retains WAL.
     pub(super) restart_lsn: u64,
     /// Whether the slot is invalidated, because the server has removed WAL that it needs.
-    pub(super) is_lost: bool,
+    pub(super) is_invalidated: bool,
     /// Whether the slot belongs to this database and uses `pgoutput`.
     pub(super) is_compatible: bool,
     /// The PID and the application name of the backend that is reading the slot.
-    pub(super) reader: Option<(String, String)>,
+    pub(super) reader_pid_and_name: Option<(String, String)>,
 }
 
 impl ReplicationSlot {
@@ -90,20 +90,20 @@ impl ReplicationSlot {
         Ok(found.map(|[confirmed, restart, is_lost, fits, process, reader]| Self {
             confirmed_lsn: confirmed.parse().unwrap_or(0),
             restart_lsn: restart.parse().unwrap_or(0),
-            is_lost: is_lost == "t",
+            is_invalidated: is_lost == "t",
             is_compatible: fits == "t",
-            reader: (!process.is_empty()).then_some((process, reader)),
+            reader_pid_and_name: (!process.is_empty()).then_some((process, reader)),
         }))
     }
 
     pub(super) async fn create(sql: &mut Connection, name: &str) -> Result<Self, CliError> {
         // Since PostgreSQL 17, standbys can keep a copy of the slot.
-        let failover = if sql.version >= 17 { ", failover => true" } else { "" };
+        let failover = if sql.server_major_version >= 17 { ", failover => true" } else { "" };
         let create = format!(
             "SELECT pg_create_logical_replication_slot({}, 'pgoutput'{failover})",
             quote_literal(name)
         );
-        with_progress(
+        with_wait_notices(
             "the slot: PostgreSQL creates it once all currently open transactions have ended",
             sql.query_without_timeout(&create),
         )
@@ -111,7 +111,7 @@ impl ReplicationSlot {
         print_progress(&format!("created the slot {name}"));
         Self::find(sql, name).await?.ok_or_else(|| {
             CliExitCode::Error
-                .because("another session dropped the replication slot right after it was created")
+                .with_message("another session dropped the replication slot right after it was created")
         })
     }
 
@@ -147,14 +147,14 @@ pub(super) async fn server_issues(sql: &mut Connection) -> Result<Vec<SetupIssue
 /// Fails with a transient error while the server's settings do not allow a capture. Failover tools set
 /// `synchronous_standby_names` to `*` for as long as no standby is available.
 pub(super) fn ensure_server_ready(issues: &[SetupIssue]) -> Result<(), CliError> {
-    issues.first().map_or(Ok(()), |issue| Err(CliExitCode::Unreachable.because(issue.to_string())))
+    issues.first().map_or(Ok(()), |issue| Err(CliExitCode::Unreachable.with_message(issue.to_string())))
 }
 
 /// Fails if a name on the command line refers to no table, unless the capture had it before: it is in `known`.
 pub(super) fn ensure_tables_exist(catalog: &Catalog, known: &[String]) -> Result<(), CliError> {
     match catalog.names.iter().find(|name| name.table.is_none() && !known.contains(&name.given)) {
         None => Ok(()),
-        Some(name) => Err(CliExitCode::Precondition.because(format!(
+        Some(name) => Err(CliExitCode::Precondition.with_message(format!(
             "the database has no table {}. Write the name as in SQL: SCHEMA.TABLE, with uppercase names in \"quotes\"",
             name.given
         ))),
@@ -192,17 +192,17 @@ impl CaptureConfig {
 
 /// Creates or extends the publication, provided that the capture can fix all `issues` itself.
 pub(super) async fn fix_issues(sql: &mut Connection, issues: &[SetupIssue]) -> Result<(), CliError> {
-    ensure_ready(issues)?;
+    ensure_issues_auto_fixable(issues)?;
     // Several tables can need the same statement.
-    for statement in issues.iter().map(|issue| &issue.sql).collect::<BTreeSet<_>>() {
-        with_progress("a lock on the table, to publish it", sql.query_without_timeout(statement)).await?;
+    for statement in issues.iter().map(|issue| &issue.fix_sql).collect::<BTreeSet<_>>() {
+        with_wait_notices("a lock on the table, to publish it", sql.query_without_timeout(statement)).await?;
         print_progress(&format!("executed: {statement}"));
     }
     Ok(())
 }
 
 /// Fails if there is an unmet prerequisite that the capture cannot fix itself.
-pub(super) fn ensure_ready(issues: &[SetupIssue]) -> Result<(), CliError> {
+pub(super) fn ensure_issues_auto_fixable(issues: &[SetupIssue]) -> Result<(), CliError> {
     if issues.iter().all(|issue| issue.is_auto_fixed) {
         return Ok(());
     }

@@ -49,7 +49,7 @@ use sequor_cli_common::{
     process_lifecycle::block_on,
 };
 use sequor_client::{Client, Lock};
-use sequor_postgres::url::{ESCAPES, redact};
+use sequor_postgres::url::{ESCAPES, redact_passwords};
 use tokio::time::sleep;
 use tracing_subscriber::filter::LevelFilter;
 use xxhash_rust::xxh3::xxh3_64;
@@ -114,7 +114,12 @@ struct DatabaseArgs {
 impl DatabaseArgs {
     fn database(&self) -> SourceDatabase {
         let (url, display_name) = self.database.clone();
-        SourceDatabase { url, display_name, password_file: self.password_file.clone(), skipped_hosts: 0 }
+        SourceDatabase {
+            url,
+            display_name,
+            password_file: self.password_file.clone(),
+            host_rotation_count: 0,
+        }
     }
 }
 
@@ -141,7 +146,7 @@ impl TypedValueParser for PostgresUrlParser {
             invalid("a capture reads one PostgreSQL database: write postgres://USER@HOST/NAME".to_owned())
         })?;
         let name = sequor_postgres::libpq_options::check_url(url).map_err(|reason| {
-            invalid(format!("{:?} is not a PostgreSQL URL ({reason}). {ESCAPES}", redact(url)))
+            invalid(format!("{:?} is not a PostgreSQL URL ({reason}). {ESCAPES}", redact_passwords(url)))
         })?;
         Ok((url.to_owned(), name))
     }
@@ -196,7 +201,7 @@ struct SourceArgs {
 
 impl SourceArgs {
     /// Builds the configuration of the capture `name`. Returns `None` if no source was specified.
-    fn into_config(self, name: &str, skips_unfit: bool) -> Option<CaptureConfig> {
+    fn into_config(self, name: &str, skips_unfit_changes: bool) -> Option<CaptureConfig> {
         let source = match (self.messages, self.outbox, self.table) {
             (true, ..) => CdcSource::Messages(self.prefix.unwrap_or_default()),
             (_, outbox, _) if !outbox.is_empty() => CdcSource::Outbox(outbox),
@@ -205,13 +210,13 @@ impl SourceArgs {
         };
         let default_name = || default_slot_name(name);
         Some(CaptureConfig {
-            backfill: matches!(source, CdcSource::Outbox(_)) && !self.from_now,
+            backfills_outbox: matches!(source, CdcSource::Outbox(_)) && !self.from_now,
             source,
             mapping: self.mapping,
             topic_prefix: self.topic_prefix,
             slot: self.slot.unwrap_or_else(default_name),
             publication: self.publication.unwrap_or_else(default_name),
-            skips_unfit,
+            skips_unfit_changes,
             allows_partitioned_outbox: self.allow_partitioned_outbox,
         })
     }
@@ -274,7 +279,7 @@ impl From<connection::PostgresError> for StopReason {
 
 /// The entry point: parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
-    let Cli { global, command } = match arg_parsing::read() {
+    let Cli { global, command } = match arg_parsing::parse_args() {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
@@ -284,9 +289,9 @@ pub fn main() -> ExitCode {
         Some(LevelFilter::WARN),
         || match command {
             Command::Run(args) => block_on(run_command::run(args, &global)),
-            Command::Check(args) => block_on(admin_commands::check(args)),
-            Command::List(args) => block_on(admin_commands::list(args, &global)),
-            Command::Delete(args) => block_on(admin_commands::delete(args, &global)),
+            Command::Check(args) => block_on(admin_commands::check_database(args)),
+            Command::List(args) => block_on(admin_commands::list_captures(args, &global)),
+            Command::Delete(args) => block_on(admin_commands::delete_capture(args, &global)),
         },
     )
 }
@@ -332,7 +337,7 @@ async fn check_prerequisites(
     let tables: Vec<_> = catalog.tables.iter().collect();
     issues.extend(config.exclusion_issues(&catalog, &[]));
     issues.extend(config.backfill_issues(&catalog, &tables));
-    issues.extend(config.issues(&catalog, &tables));
+    issues.extend(config.setup_issues(&catalog, &tables));
     issues.extend(config.slot_issue(&mut sql).await?);
     Ok((issues, stream, Some(catalog)))
 }
@@ -349,7 +354,7 @@ async fn take_over_slot(sql: &mut Connection, slot: &str, application_name: &str
         name.rsplit_once(' ').and_then(|(cluster, token)| Some((cluster, token.parse().ok()?)))
     }
     for _ in 0..100 {
-        let Some(ReplicationSlot { reader: Some((pid, name)), .. }) =
+        let Some(ReplicationSlot { reader_pid_and_name: Some((pid, name)), .. }) =
             ReplicationSlot::find(sql, slot).await?
         else {
             return Ok(());
@@ -361,14 +366,14 @@ async fn take_over_slot(sql: &mut Connection, slot: &str, application_name: &str
         if !name.is_empty()
             && (!is_earlier || sql.query(&format!("SELECT pg_terminate_backend({pid})")).await.is_err())
         {
-            return Err(CliExitCode::Unreachable.because(format!(
+            return Err(CliExitCode::Unreachable.with_message(format!(
                 "PostgreSQL backend {pid} (\"{name}\") is reading the slot {slot}. Terminate it with `SELECT \
                  pg_terminate_backend({pid})`"
             )));
         }
         sleep(Duration::from_millis(20)).await;
     }
-    Err(CliExitCode::Unreachable.because(format!("the replication slot {slot} is still in use")))
+    Err(CliExitCode::Unreachable.with_message(format!("the replication slot {slot} is still in use")))
 }
 
 #[cfg(test)]

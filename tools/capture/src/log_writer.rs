@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, future::pending, mem, slice, sync::Arc};
 
 use sequor_capture_state::{CdcProgress, CdcState, CdcTable, SourceWalPosition};
-use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot_error};
 use sequor_client::{
     AppendError, Lock, Op, Producer, Record, Transaction,
     protocol::{
@@ -36,7 +36,7 @@ pub(super) struct CaptureWriter<'a> {
     /// The capture's state after all records pushed so far.
     pub(super) capture: CdcState,
     /// A heartbeat to write with the next transaction.
-    pub(super) heartbeat: Option<CdcProgress>,
+    pub(super) pending_heartbeat: Option<CdcProgress>,
     /// The last heartbeat and the last health report that were sent.
     sent_heartbeat: CdcProgress,
     sent_report: Option<HealthReport>,
@@ -51,16 +51,16 @@ pub(super) struct CaptureWriter<'a> {
     tables: BTreeMap<u32, CdcTable>,
     /// The operations that store the tables that have changed in the buffered transaction, and their size in bytes.
     table_writes: BTreeMap<u32, Op>,
-    table_bytes: usize,
+    table_write_bytes: usize,
     lock: &'a Lock,
     producer: Arc<Producer>,
-    revision: Revision,
-    buffered: Transaction,
+    state_revision: Revision,
+    buffered_txn: Transaction,
     /// How often the topic changes in the buffered transaction, and the topic of its last record. Each change starts a
     /// new batch.
-    topic_changes: usize,
+    buffered_topic_switches: usize,
     last_topic: Option<Arc<str>>,
-    in_flight: Option<JoinHandle<Result<TransactionResult, AppendError>>>,
+    in_flight_txn: Option<JoinHandle<Result<TransactionResult, AppendError>>>,
 }
 
 /// Returns an upper bound for the encoded size of a record, in bytes. A record with a topic may start a batch.
@@ -90,13 +90,13 @@ impl<'a> CaptureWriter<'a> {
     pub(super) fn new(
         lock: &'a Lock,
         producer: Producer,
-        (capture, revision): (CdcState, Revision),
+        (capture, state_revision): (CdcState, Revision),
         tables: BTreeMap<u32, CdcTable>,
     ) -> Self {
-        let (producer, buffered) = (Arc::new(producer), lock.transaction());
+        let (producer, buffered_txn) = (Arc::new(producer), lock.transaction());
         Self {
             capture,
-            heartbeat: None,
+            pending_heartbeat: None,
             sent_heartbeat: CdcProgress::default(),
             sent_report: None,
             read_lsn: 0,
@@ -104,18 +104,18 @@ impl<'a> CaptureWriter<'a> {
             durable_lsn: 0,
             tables,
             table_writes: BTreeMap::new(),
-            table_bytes: 0,
+            table_write_bytes: 0,
             lock,
             producer,
-            revision,
-            buffered,
-            topic_changes: 0,
+            state_revision,
+            buffered_txn,
+            buffered_topic_switches: 0,
             last_topic: None,
-            in_flight: None,
+            in_flight_txn: None,
         }
     }
 
-    pub(super) fn position(&mut self) -> &mut SourceWalPosition {
+    pub(super) fn wal_position_mut(&mut self) -> &mut SourceWalPosition {
         self.capture.position.get_or_insert_default()
     }
 
@@ -128,10 +128,10 @@ impl<'a> CaptureWriter<'a> {
     }
 
     /// Sends the buffered transaction unless `records` and another `bytes` fit into it.
-    async fn reserve(&mut self, records: &[Record], bytes: usize) -> Result<(), CliError> {
+    async fn make_room_for(&mut self, records: &[Record], bytes: usize) -> Result<(), CliError> {
         let bytes = bytes + records.iter().map(size_upper_bound).sum::<usize>();
-        if self.buffered.bytes() + self.table_bytes + bytes > RECORDS_BYTES_MAX
-            || 1 + self.topic_changes + records.len() > TRANSACTION_BATCHES_MAX
+        if self.buffered_txn.estimated_bytes() + self.table_write_bytes + bytes > RECORDS_BYTES_MAX
+            || 1 + self.buffered_topic_switches + records.len() > TRANSACTION_BATCHES_MAX
         {
             self.wait_until_idle().await?;
             self.send_buffered();
@@ -139,18 +139,20 @@ impl<'a> CaptureWriter<'a> {
         Ok(())
     }
 
-    fn buffer(&mut self, record: &Record) -> Result<(), CliError> {
-        self.buffered = mem::take(&mut self.buffered).append(record).map_err(cannot("append a change"))?;
+    fn buffer_record(&mut self, record: &Record) -> Result<(), CliError> {
+        self.buffered_txn =
+            mem::take(&mut self.buffered_txn).append(record).map_err(cannot_error("append a change"))?;
         if record.topic != self.last_topic {
-            (self.topic_changes, self.last_topic) = (self.topic_changes + 1, record.topic.clone());
+            (self.buffered_topic_switches, self.last_topic) =
+                (self.buffered_topic_switches + 1, record.topic.clone());
         }
         Ok(())
     }
 
     /// Buffers a record that has passed [`exceeded_limit`]. The caller advances the position afterwards.
     pub(super) async fn push(&mut self, record: &Record) -> Result<(), CliError> {
-        self.reserve(slice::from_ref(record), 0).await?;
-        self.buffer(record)
+        self.make_room_for(slice::from_ref(record), 0).await?;
+        self.buffer_record(record)
     }
 
     /// Buffers a table's new state and the records that announce it, for the same transaction. `txn` is their header.
@@ -163,12 +165,12 @@ impl<'a> CaptureWriter<'a> {
         if records.is_empty() && self.tables.get(&id) == table.as_ref() {
             return Ok(());
         }
-        let (write, bytes) = CdcTable::write(&self.capture.name, id, table.as_ref());
+        let (write, bytes) = CdcTable::write_op_and_size(&self.capture.name, id, table.as_ref());
         let records: Vec<_> = records.into_iter().map(|record| record.with_header("txn", txn)).collect();
-        self.reserve(&records, bytes).await?;
-        records.iter().try_for_each(|record| self.buffer(record))?;
+        self.make_room_for(&records, bytes).await?;
+        records.iter().try_for_each(|record| self.buffer_record(record))?;
         self.table_writes.insert(id, write);
-        self.table_bytes += bytes + OP_OVERHEAD_BYTES_MAX;
+        self.table_write_bytes += bytes + OP_OVERHEAD_BYTES_MAX;
         if let Some(table) = &table {
             store_aliases(&mut self.capture, self.tables.get(&id).map(|it| &*it.schema.name), &table.schema);
         }
@@ -186,41 +188,41 @@ impl<'a> CaptureWriter<'a> {
     }
 
     pub(super) fn has_records(&self) -> bool {
-        self.buffered.sequence_count() > 1
+        self.buffered_txn.sequence_count() > 1
     }
 
     /// Returns whether the writer is still usable: every transaction so far has committed, or is in flight.
     pub(super) fn is_usable(&self) -> bool {
-        self.revision != Revision(u64::MAX)
+        self.state_revision != Revision(u64::MAX)
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.in_flight.is_none()
+        self.in_flight_txn.is_none()
     }
 
     /// Sends the buffered transaction. No other transaction may be in flight.
     pub(super) fn send_buffered(&mut self) {
         assert!(self.is_idle(), "each transaction needs the revision of the previous one");
-        let buffered = mem::replace(&mut self.buffered, self.lock.transaction());
+        let buffered = mem::replace(&mut self.buffered_txn, self.lock.transaction());
         let buffered = mem::take(&mut self.table_writes).into_values().fold(buffered, Transaction::then);
-        (self.table_bytes, self.topic_changes) = (0, 0);
+        (self.table_write_bytes, self.buffered_topic_switches) = (0, 0);
         let buffered = self.take_health_ops().into_iter().fold(buffered, Transaction::then);
-        let transaction = self.capture.write(self.revision, buffered);
+        let transaction = self.capture.add_conditional_put(self.state_revision, buffered);
         let producer = Arc::clone(&self.producer);
         self.sent_lsn = self.read_lsn;
-        self.in_flight = Some(tokio::spawn(async move { producer.transact(transaction).await }));
+        self.in_flight_txn = Some(tokio::spawn(async move { producer.transact(transaction).await }));
     }
 
     /// Returns the ops that store the pending heartbeat, and the health report if it has changed.
     fn take_health_ops(&mut self) -> Vec<Op> {
         let keys = self.capture.health_keys();
         let mut ops = Vec::new();
-        if let Some(heartbeat) = self.heartbeat.take() {
+        if let Some(heartbeat) = self.pending_heartbeat.take() {
             ops.extend(heartbeat.put_ops(&keys));
             self.sent_heartbeat = heartbeat;
         }
 
-        let report = self.sent_heartbeat.report(&self.capture);
+        let report = self.sent_heartbeat.health_report(&self.capture);
         if self.sent_report.as_ref() != Some(&report) {
             ops.push(keys.put_report(&report));
             self.sent_report = Some(report);
@@ -233,17 +235,19 @@ impl<'a> CaptureWriter<'a> {
     /// # Errors
     /// After any error the writer is unusable, and the caller must read the capture again.
     pub(super) async fn wait_for_commit(&mut self) -> Result<(), CliError> {
-        let Some(in_flight) = &mut self.in_flight else { return pending().await };
+        let Some(in_flight) = &mut self.in_flight_txn else { return pending().await };
         let done = in_flight.await;
-        self.in_flight = None;
+        self.in_flight_txn = None;
         // Poison the revision, so that no later transaction commits unless this one is known to have committed.
-        self.revision = Revision(u64::MAX);
-        match done.map_err(cannot("write to the log"))? {
+        self.state_revision = Revision(u64::MAX);
+        match done.map_err(cannot_error("write to the log"))? {
             Ok(TransactionResult { failed_compare: None, revision, .. }) => {
-                (self.revision, self.durable_lsn) = (revision, self.sent_lsn);
+                (self.state_revision, self.durable_lsn) = (revision, self.sent_lsn);
             }
             Ok(_) | Err(AppendError::Fenced { .. }) => {
-                return Err(CliExitCode::Unreachable.because("another process has taken over the capture"));
+                return Err(
+                    CliExitCode::Unreachable.with_message("another process has taken over the capture")
+                );
             }
             Err(error) => return Err(error.into()),
         }
@@ -263,9 +267,9 @@ impl<'a> CaptureWriter<'a> {
 
     /// Records that all database transactions that commit before the LSN `end` have been read, and that their records
     /// were passed to [`CaptureWriter::push`].
-    pub(super) fn advance_to(&mut self, end: u64) {
+    pub(super) fn advance_read_lsn(&mut self, end: u64) {
         self.read_lsn = self.read_lsn.max(end);
-        let position = self.position();
+        let position = self.wal_position_mut();
         position.end = position.end.max(end);
     }
 }

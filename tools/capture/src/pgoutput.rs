@@ -97,7 +97,7 @@ pub(super) enum ColumnValue {
 pub(super) struct OldRow {
     pub(super) values: Vec<ColumnValue>,
     /// Whether the table has REPLICA IDENTITY FULL. Otherwise, only the values of the key are present.
-    pub(super) is_whole: bool,
+    pub(super) has_all_columns: bool,
 }
 
 /// A change of a row.
@@ -236,7 +236,7 @@ impl StreamMessage {
 
 /// Encodes a standby status update: the LSN received, and the LSN up to which the server may delete WAL. A `confirmed`
 /// of 0 confirms nothing.
-pub(super) fn status_update(received: u64, confirmed: u64, reply_requested: bool) -> Vec<u8> {
+pub(super) fn encode_status_update(received: u64, confirmed: u64, reply_requested: bool) -> Vec<u8> {
     let mut status = vec![b'r'];
     // The fields are the written, flushed and applied LSNs, and a timestamp that the server only displays.
     [received, confirmed, confirmed, 0].into_iter().for_each(|number| status.put_u64(number));
@@ -264,7 +264,7 @@ fn read_length_prefixed(data: &mut Bytes) -> Option<Bytes> {
 }
 
 fn read_old_row(data: &mut Bytes) -> Option<OldRow> {
-    Some(OldRow { is_whole: data.first() == Some(&b'O'), values: read_row(data)? })
+    Some(OldRow { has_all_columns: data.first() == Some(&b'O'), values: read_row(data)? })
 }
 
 /// Parses a row: a byte for its role, the number of its values, and the values.
@@ -292,7 +292,7 @@ mod tests {
     #[test]
     fn truncated_message_fails_to_parse() {
         let update = [&b"w"[..], &[0; 24], b"U\0\0\0\x07K\0\x01t\0\0\0\x011N\0\x02nu"].concat();
-        let old = Some(OldRow { values: vec![ColumnValue::Text("1".into())], is_whole: false });
+        let old = Some(OldRow { values: vec![ColumnValue::Text("1".into())], has_all_columns: false });
         let new = vec![ColumnValue::Null, ColumnValue::Unchanged];
         assert_eq!(
             StreamMessage::parse(update.clone().into()),

@@ -55,9 +55,9 @@ struct ChangedRow<'a> {
     op: &'static str,
     /// The new row, or the old row of a DELETE.
     row: Cells<'a>,
-    old: Option<Cells<'a>>,
+    old_row: Option<Cells<'a>>,
     /// The part of `old` for the `old` header, which does not repeat the large values that an UPDATE left unchanged.
-    old_header: Option<Cells<'a>>,
+    old_header_cells: Option<Cells<'a>>,
 }
 
 impl RecordMapping {
@@ -66,42 +66,47 @@ impl RecordMapping {
         is_named || column.is_key || self.value.is_none() && !is_excluded(column)
     }
 
-    fn select<'a>(&self, table: &'a CdcSchema, change: &'a RowChange) -> ChangedRow<'a> {
+    fn select_cells<'a>(&self, table: &'a CdcSchema, change: &'a RowChange) -> ChangedRow<'a> {
         let cells = |row: &'a [ColumnValue]| -> Cells<'a> {
             table.columns.iter().zip(row).filter(|(column, _)| self.is_selected(column)).collect()
         };
         // An old row that is not whole has NULL in every column outside the replica identity.
         let old_cells = |old: &'a OldRow| {
             let mut known = cells(&old.values);
-            known.retain(|(_, value)| old.is_whole || **value != ColumnValue::Null);
+            known.retain(|(_, value)| old.has_all_columns || **value != ColumnValue::Null);
             known
         };
         match change {
-            RowChange::Insert(new) => ChangedRow { op: "i", row: cells(new), old: None, old_header: None },
-            RowChange::Delete(old) => {
-                ChangedRow { op: "d", row: old_cells(old), old: None, old_header: Some(old_cells(old)) }
+            RowChange::Insert(new) => {
+                ChangedRow { op: "i", row: cells(new), old_row: None, old_header_cells: None }
             }
+            RowChange::Delete(old) => ChangedRow {
+                op: "d",
+                row: old_cells(old),
+                old_row: None,
+                old_header_cells: Some(old_cells(old)),
+            },
             RowChange::Update { old, new } => {
                 let (mut row, old) = (cells(new), old.as_ref().map(old_cells));
-                let mut old_header = old.clone();
+                let mut old_header_cells = old.clone();
                 for (column, value) in row.iter_mut().filter(|(_, value)| **value == ColumnValue::Unchanged) {
                     // An unchanged value is never NULL. A partition without the table's replica identity sends one.
                     let mut known = old.iter().flatten().filter(|(_, before)| **before != ColumnValue::Null);
                     if let Some((_, before)) = known.find(|(it, _)| it.id == column.id) {
                         *value = before;
-                        old_header
+                        old_header_cells
                             .iter_mut()
                             .for_each(|old| old.retain(|(it, _)| it.is_key || it.id != column.id));
                     }
                 }
-                ChangedRow { op: "u", row, old, old_header }
+                ChangedRow { op: "u", row, old_row: old, old_header_cells }
             }
         }
     }
 
     /// Maps a change to a record that fits into the log. If the record's key changed, also returns a tombstone for the
     /// old key, which precedes the record.
-    pub(super) fn records(
+    pub(super) fn map_to_records(
         &self,
         table: &CdcSchema,
         change: &RowChange,
@@ -113,17 +118,17 @@ impl RecordMapping {
         if let Some(column) = table.columns.iter().find(|it| it.is_key && it.excluded_by.is_some()) {
             return Err(MappingError::ExcludedKey(column.name.clone()));
         }
-        let ChangedRow { op, row, old, old_header } = self.select(table, change);
-        let mut all = row.iter().chain(old.iter().flatten());
+        let ChangedRow { op, row, old_row, old_header_cells } = self.select_cells(table, change);
+        let mut all = row.iter().chain(old_row.iter().flatten());
         if let Some((column, _)) = all.find(|(_, value)| matches!(value, ColumnValue::Invalid(_))) {
             return Err(MappingError::Unfit(format!(
                 "the text in {} is invalid in its encoding",
                 column.name
             )));
         }
-        let mut record = row_record(op, table, self.key(table, &row)?, &row);
-        if let Some(old) = &old_header {
-            record = record.with_header("old", json_object(old.iter().copied()));
+        let mut record = row_record(op, table, self.record_key(table, &row)?, &row);
+        if let Some(old_row) = &old_header_cells {
+            record = record.with_header("old", json_object(old_row.iter().copied()));
         }
         match &self.value {
             _ if op == "d" => {}
@@ -136,10 +141,10 @@ impl RecordMapping {
             }
         }
         let mut tombstone = None;
-        if let Some(old) = &old {
-            let key = self.key(table, old)?;
-            tombstone =
-                (key != record.key).then(|| row_record("d", table, key, old).with_header("moved", "true"));
+        if let Some(old_row) = &old_row {
+            let key = self.record_key(table, old_row)?;
+            tombstone = (key != record.key)
+                .then(|| row_record("d", table, key, old_row).with_header("moved", "true"));
         }
         match exceeded_limit(&record).or_else(|| exceeded_limit(tombstone.as_ref()?)) {
             Some(reason) => Err(MappingError::Unfit(reason)),
@@ -147,11 +152,12 @@ impl RecordMapping {
         }
     }
 
-    /// Returns the `unfit` record for a change that [`RecordMapping::records`] rejected. It has the small values.
-    pub(super) fn placeholder(&self, table: &CdcSchema, change: &RowChange, reason: &str) -> Record {
-        let ChangedRow { op, row, old, .. } = self.select(table, change);
-        let key = self.key(table, &row).ok().flatten().filter(|key| key.len() <= UNFIT_VALUE_BYTES_MAX);
-        let small = small_cells(&row);
+    /// Returns the `unfit` record for a change that [`RecordMapping::map_to_records`] rejected. It has the small values.
+    pub(super) fn unfit_placeholder(&self, table: &CdcSchema, change: &RowChange, reason: &str) -> Record {
+        let ChangedRow { op, row, old_row, .. } = self.select_cells(table, change);
+        let key =
+            self.record_key(table, &row).ok().flatten().filter(|key| key.len() <= UNFIT_VALUE_BYTES_MAX);
+        let small = placeholder_cells(&row);
         let omitted = row.iter().filter(|(column, _)| small.iter().all(|(it, _)| it.id != column.id));
         let omitted: Vec<_> = omitted.map(|(column, _)| &column.name).collect();
         let invalid = small.iter().filter_map(|(column, value)| match value {
@@ -166,10 +172,12 @@ impl RecordMapping {
             Value::from(invalid.collect::<Map<_, _>>())
         );
         let record = Record { value: Some(value.into()), ..row_record("unfit", table, key, &small) };
-        old.iter().fold(record, |record, old| record.with_header("old", json_object(small_cells(old))))
+        old_row.iter().fold(record, |record, old_row| {
+            record.with_header("old", json_object(placeholder_cells(old_row)))
+        })
     }
 
-    fn key(&self, table: &CdcSchema, row: &Cells<'_>) -> Result<Option<Bytes>, MappingError> {
+    fn record_key(&self, table: &CdcSchema, row: &Cells<'_>) -> Result<Option<Bytes>, MappingError> {
         if let Some(name) = &self.key {
             return column_bytes(row, name);
         }
@@ -177,7 +185,7 @@ impl RecordMapping {
         let (mut key, count) = (table.name.clone().into_bytes(), parts().count());
         for (column, value) in parts() {
             key.push(b'/');
-            for byte in text(column, value)?.into_iter().flatten() {
+            for byte in column_text(column, value)?.into_iter().flatten() {
                 // Escape the separator, so that composite keys are unambiguous.
                 match byte {
                     b'/' if count > 1 => key.extend(b"%2F"),
@@ -203,7 +211,7 @@ fn row_record(op: &'static str, table: &CdcSchema, key: Option<Bytes>, row: &Cel
 }
 
 /// Returns the cells that fit into an `unfit` record.
-fn small_cells<'a>(row: &Cells<'a>) -> Cells<'a> {
+fn placeholder_cells<'a>(row: &Cells<'a>) -> Cells<'a> {
     let mut total = 0;
     let fits = |(_, value): &(&CdcColumn, &ColumnValue)| match value {
         ColumnValue::Text(text) | ColumnValue::Invalid(text) => {
@@ -222,24 +230,24 @@ pub(super) fn hex(bytes: &[u8]) -> String {
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
-fn missing_value(column: &str) -> MappingError {
+fn missing_value_error(column: &str) -> MappingError {
     MappingError::Unfit(format!("it lacks the value of {column}"))
 }
 
 /// Returns the text of a value, or `None` for NULL.
-fn text<'a>(column: &CdcColumn, value: &'a ColumnValue) -> Result<Option<&'a Bytes>, MappingError> {
+fn column_text<'a>(column: &CdcColumn, value: &'a ColumnValue) -> Result<Option<&'a Bytes>, MappingError> {
     match value {
         ColumnValue::Text(text) | ColumnValue::Invalid(text) => Ok(Some(text)),
         ColumnValue::Null => Ok(None),
-        ColumnValue::Unchanged => Err(missing_value(&column.name)),
+        ColumnValue::Unchanged => Err(missing_value_error(&column.name)),
     }
 }
 
 /// Returns the value of one column: its text, the decoded bytes of a `bytea`, or `None` for NULL.
 fn column_bytes(row: &Cells<'_>, name: &str) -> Result<Option<Bytes>, MappingError> {
     let (column, value) =
-        row.iter().find(|(column, _)| column.name == name).ok_or_else(|| missing_value(name))?;
-    Ok(text(column, value)?.map(|text| match text.strip_prefix(b"\\x") {
+        row.iter().find(|(column, _)| column.name == name).ok_or_else(|| missing_value_error(name))?;
+    Ok(column_text(column, value)?.map(|text| match text.strip_prefix(b"\\x") {
         Some(hex) if column.base_type_id == BYTEA_OID => {
             let digit = |digit: u8| char::from(digit).to_digit(16).unwrap_or(0) as u8;
             hex.as_chunks().0.iter().map(|[high, low]| digit(*high) << 4 | digit(*low)).collect()

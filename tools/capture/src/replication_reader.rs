@@ -60,13 +60,13 @@ pub(super) struct ReplicationReader<'a, 'lock> {
     config: &'a CaptureConfig,
     stream: Connection,
     /// Whether the stream's text is in the database's encoding: see `text_encoding.rs`.
-    is_unconverted: bool,
+    uses_database_encoding: bool,
     /// The base types of the domains that the stream has described.
-    base_types: HashMap<u32, u32>,
+    domain_base_types: HashMap<u32, u32>,
     /// The table that the stream has described since the last message of another kind.
-    last_described: Option<u32>,
+    last_described_table: Option<u32>,
     /// The partition that the current change affects. The stream describes it only before its first change.
-    partition: Option<u32>,
+    current_partition_id: Option<u32>,
     /// The last LSN that the server reported.
     received_lsn: u64,
     confirmed_lsn: u64,
@@ -79,9 +79,9 @@ pub(super) struct ReplicationReader<'a, 'lock> {
     linger_until: Instant,
     /// The end LSN of the WAL at an earlier heartbeat, and the time of that heartbeat. The lag is the time that the
     /// stream takes to reach this LSN.
-    lag_marker: Option<(u64, Instant)>,
+    earlier_wal_end_sample: Option<(u64, Instant)>,
     /// The age of the last transaction when the server sent it.
-    send_delay: Duration,
+    server_send_delay: Duration,
 }
 
 /// The transaction that is being read.
@@ -90,12 +90,12 @@ struct OpenTransaction {
     /// The transaction's identity, and the number of its most recent change. Changes that produce no record are
     /// numbered too, because the next capture process must compute the same numbers even with a different `--key`, or
     /// after a table was replaced.
-    last: LastCapturedTransaction,
+    latest_change: LastCapturedTransaction,
     /// The number of the last change of this transaction that is already in the log, or `u64::MAX` if all are.
     records_in_log: u64,
     xid: u32,
     /// The most recent record and its number. Only the next message shows whether it is the transaction's last.
-    held: Option<(Record, u64)>,
+    held_record: Option<(Record, u64)>,
 }
 
 /// Adds a record's position: the LSN of its commit and its number within the transaction, and whether more follow.
@@ -114,11 +114,11 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
     pub(super) async fn start(
         client: &'a Client,
         config: &'a CaptureConfig,
-        is_unconverted: bool,
+        uses_database_encoding: bool,
         (mut stream, sql): (Connection, Connection),
         writer: &'a mut CaptureWriter<'lock>,
     ) -> Result<Self, StopReason> {
-        if is_unconverted {
+        if uses_database_encoding {
             stream.disable_text_conversion().await?;
         }
         stream.query(&config.start_replication_sql(0, true)).await?;
@@ -127,10 +127,10 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             tracker: TableTracker::new(config),
             client,
             config,
-            is_unconverted,
-            base_types: HashMap::new(),
-            last_described: None,
-            partition: None,
+            uses_database_encoding,
+            domain_base_types: HashMap::new(),
+            last_described_table: None,
+            current_partition_id: None,
             stream,
             sql,
             received_lsn: 0,
@@ -140,11 +140,11 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             next_heartbeat: Instant::now(),
             next_confirm: Instant::now(),
             linger_until: Instant::now(),
-            lag_marker: None,
-            send_delay: Duration::ZERO,
+            earlier_wal_end_sample: None,
+            server_send_delay: Duration::ZERO,
         };
         // This connection now holds the slot, so no other client can advance it.
-        reader.heartbeat().await?;
+        reader.check_and_queue_heartbeat().await?;
         Ok(reader)
     }
 
@@ -156,21 +156,21 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         end: u64,
         caught_up: &mut bool,
     ) -> Result<(), StopReason> {
-        let last = LastCapturedTransaction { commit: 0, time_us: 0, records: 0 };
-        let mut txn = OpenTransaction { last, records_in_log: u64::MAX, xid: 0, held: None };
+        let latest_change = LastCapturedTransaction { commit: 0, time_us: 0, records: 0 };
+        let mut txn = OpenTransaction { latest_change, records_in_log: u64::MAX, xid: 0, held_record: None };
         let mut has_warned = false;
         loop {
-            match (self.next().await?, &self.config.source) {
+            match (self.next_message().await?, &self.config.source) {
                 (StreamMessage::Begin { commit, time_us, xid, .. }, _) => {
-                    let last = LastCapturedTransaction { commit, time_us, records: 0 };
+                    let latest_change = LastCapturedTransaction { commit, time_us, records: 0 };
                     txn = OpenTransaction {
-                        last,
-                        records_in_log: replay.begin(commit, time_us)?,
+                        latest_change,
+                        records_in_log: replay.begin_transaction(commit, time_us)?,
                         xid,
-                        held: None,
+                        held_record: None,
                     };
                     if replay.is_finished() {
-                        self.apply_observation(commit).await?;
+                        self.apply_catalog_observation(commit).await?;
                     }
                 }
                 (StreamMessage::Keepalive { .. }, _) if self.in_transaction => {}
@@ -178,15 +178,15 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                     StreamMessage::Commit { end: reached } | StreamMessage::Keepalive { end: reached, .. },
                     _,
                 ) => {
-                    self.release_held(&mut txn, true).await?;
-                    replay.check_reached(reached)?;
+                    self.write_held_record(&mut txn, true).await?;
+                    replay.check_no_commit_missed(reached)?;
                     if replay.is_finished() {
-                        self.writer.advance_to(reached);
-                        self.apply_observation(reached).await?;
+                        self.writer.advance_read_lsn(reached);
+                        self.apply_catalog_observation(reached).await?;
                         *caught_up |= reached >= end;
                         let has_backfill = !self.writer.capture.waiting_outboxes.is_empty()
-                            && !self.writer.position().is_transaction_open;
-                        if has_backfill || self.is_unconverted && self.confirmed_lsn >= end {
+                            && !self.writer.wal_position_mut().is_transaction_open;
+                        if has_backfill || self.uses_database_encoding && self.confirmed_lsn >= end {
                             return Ok(());
                         }
                     }
@@ -197,13 +197,13 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                 }
                 (StreamMessage::Truncate { tables }, source) => {
                     for id in tables {
-                        txn.last.records += 1;
+                        txn.latest_change.records += 1;
                         if matches!(source, CdcSource::Tables(_)) && self.prepare_table(&mut txn, id).await? {
                             let table = CdcTable { is_truncated: true, ..self.writer.tables()[&id].clone() };
                             let record = Record::tombstone(table.schema.name.clone());
                             let record = with_change_headers(record, "t", &table.schema);
                             self.writer.store_table(table).await?;
-                            self.hold(&mut txn, record, 0).await?;
+                            self.hold_back_record(&mut txn, record, 0).await?;
                         }
                     }
                 }
@@ -226,9 +226,9 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         }
     }
 
-    async fn apply_observation(&mut self, reached: u64) -> Result<(), StopReason> {
+    async fn apply_catalog_observation(&mut self, reached: u64) -> Result<(), StopReason> {
         if self.tracker.has_observation_before(reached) {
-            Box::pin(self.tracker.apply_observation(&mut self.sql, self.writer)).await?;
+            Box::pin(self.tracker.apply_catalog_observation(&mut self.sql, self.writer)).await?;
         }
         Ok(())
     }
@@ -236,8 +236,8 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
     /// Returns whether the current change, which affects the table `id`, has to be appended. If so, first makes the
     /// stored schema that of the change, and announces any difference.
     async fn prepare_table(&mut self, txn: &mut OpenTransaction, id: u32) -> Result<bool, StopReason> {
-        if txn.last.records <= txn.records_in_log
-            || !self.tracker.is_captured(self.writer, id, txn.last.commit)
+        if txn.latest_change.records <= txn.records_in_log
+            || !self.tracker.is_captured(self.writer, id, txn.latest_change.commit)
         {
             return Ok(false);
         }
@@ -245,17 +245,17 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             for update in Box::pin(self.tracker.apply_description(
                 &mut self.sql,
                 self.writer,
-                (id, self.partition, txn.xid),
+                (id, self.current_partition_id, txn.xid),
             ))
             .await?
             {
                 let has_records = !update.records.is_empty();
                 if has_records {
-                    self.release_held(txn, false).await?;
+                    self.write_held_record(txn, false).await?;
                 }
                 self.writer.update_table(update, "more").await?;
                 if has_records {
-                    self.advance_within(txn, txn.records_in_log, false);
+                    self.advance_within_transaction(txn, txn.records_in_log, false);
                 }
             }
         }
@@ -270,23 +270,24 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         mut change: RowChange,
     ) -> Result<(), StopReason> {
         // An UPDATE uses two numbers. The first is for the tombstone in case the row's key changes.
-        txn.last.records += if matches!(change, RowChange::Update { .. }) { 2 } else { 1 };
+        txn.latest_change.records += if matches!(change, RowChange::Update { .. }) { 2 } else { 1 };
         let is_wanted =
             matches!((&self.config.source, &change), (CdcSource::Tables(_), _) | (_, RowChange::Insert(_)));
         if !is_wanted || !self.prepare_table(txn, id).await? {
             return Ok(());
         }
-        self.convert(&mut change).await?;
-        let (tombstone, record) = self.map(&self.writer.tables()[&id].schema, &change, txn.last)?;
+        self.convert_to_utf8(&mut change).await?;
+        let (tombstone, record) =
+            self.map_to_records(&self.writer.tables()[&id].schema, &change, txn.latest_change)?;
         if let Some(tombstone) = tombstone {
-            self.hold(txn, tombstone, 1).await?;
+            self.hold_back_record(txn, tombstone, 1).await?;
         }
-        self.hold(txn, record, 0).await
+        self.hold_back_record(txn, record, 0).await
     }
 
     async fn handle_message(&mut self, txn: &mut OpenTransaction, message: Record) -> Result<(), StopReason> {
-        txn.last.records += 1;
-        if txn.last.records <= txn.records_in_log {
+        txn.latest_change.records += 1;
+        if txn.latest_change.records <= txn.records_in_log {
             return Ok(());
         }
         let mut record = message.with_header("op", "m");
@@ -294,31 +295,31 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             let key = record.key.filter(|key| key.len() <= 1024);
             let value = serde_json::json!({ "reason": reason, "op": "m" }).to_string();
             record = Record { key, ..Record::new(value) }.with_header("op", "unfit");
-            self.check_skips_unfit(&record, &reason, txn.last)?;
+            self.check_placeholder_allowed(&record, &reason, txn.latest_change)?;
         }
-        self.hold(txn, record, 0).await
+        self.hold_back_record(txn, record, 0).await
     }
 
     /// Converts the values of a change to UTF-8, unless the server has done so.
-    pub(super) async fn convert(&mut self, change: &mut RowChange) -> Result<(), StopReason> {
-        if self.is_unconverted {
+    pub(super) async fn convert_to_utf8(&mut self, change: &mut RowChange) -> Result<(), StopReason> {
+        if self.uses_database_encoding {
             convert_values(&mut self.sql, change.values_mut()).await?;
         }
         Ok(())
     }
 
     /// Maps a change to a record, and to a tombstone that precedes it if its key has changed.
-    pub(super) fn map(
+    pub(super) fn map_to_records(
         &self,
         table: &CdcSchema,
         change: &RowChange,
         at: LastCapturedTransaction,
     ) -> Result<(Option<Record>, Record), StopReason> {
-        match self.config.mapping.records(table, change) {
+        match self.config.mapping.map_to_records(table, change) {
             Ok(records) => Ok(records),
             Err(MappingError::Unfit(reason)) => {
-                let placeholder = self.config.mapping.placeholder(table, change, &reason);
-                self.check_skips_unfit(&placeholder, &reason, at).map(|()| (None, placeholder))
+                let placeholder = self.config.mapping.unfit_placeholder(table, change, &reason);
+                self.check_placeholder_allowed(&placeholder, &reason, at).map(|()| (None, placeholder))
             }
             Err(MappingError::ExcludedKey(column)) => {
                 let text = format!(
@@ -328,7 +329,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                     describe_change(at),
                     table.name
                 );
-                Err(CliExitCode::Precondition.because(text).into())
+                Err(CliExitCode::Precondition.with_message(text).into())
             }
             Err(MappingError::NoColumn(column)) => {
                 let names: Vec<_> = table.columns.iter().map(|it| &*it.name).collect();
@@ -339,13 +340,13 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                     table.name,
                     names.join(", ")
                 );
-                Err(CliExitCode::Precondition.because(text).into())
+                Err(CliExitCode::Precondition.with_message(text).into())
             }
         }
     }
 
     /// Fails unless the user allows `placeholder` instead of a change that no record can represent.
-    fn check_skips_unfit(
+    fn check_placeholder_allowed(
         &self,
         placeholder: &Record,
         reason: &str,
@@ -357,54 +358,68 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             describe_change(at),
             key.unwrap_or_default()
         );
-        if self.config.skips_unfit {
+        if self.config.skips_unfit_changes {
             print_progress(&text);
             return Ok(());
         }
         let advice = "Nothing is lost. Pass --skip-unfit to write a record without the affected values, or leave their \
              column out with --exclude-column COLUMN --change-columns";
-        Err(CliExitCode::Precondition.because(format!("{text}. {advice}")).into())
+        Err(CliExitCode::Precondition.with_message(format!("{text}. {advice}")).into())
     }
 
     /// Makes `record` the held record, unless it is already in the log. Its number is `back` less than the current one.
-    async fn hold(&mut self, txn: &mut OpenTransaction, record: Record, back: u64) -> Result<(), StopReason> {
-        let number = txn.last.records - back;
+    async fn hold_back_record(
+        &mut self,
+        txn: &mut OpenTransaction,
+        record: Record,
+        back: u64,
+    ) -> Result<(), StopReason> {
+        let number = txn.latest_change.records - back;
         if number > txn.records_in_log {
-            self.release_held(txn, false).await?;
-            txn.held = Some((record, number));
+            self.write_held_record(txn, false).await?;
+            txn.held_record = Some((record, number));
         }
         Ok(())
     }
 
     /// Passes the held record to the writer, if there is one.
-    async fn release_held(&mut self, txn: &mut OpenTransaction, is_last: bool) -> Result<(), StopReason> {
-        if let Some((record, records)) = txn.held.take() {
+    async fn write_held_record(
+        &mut self,
+        txn: &mut OpenTransaction,
+        is_last: bool,
+    ) -> Result<(), StopReason> {
+        if let Some((record, records)) = txn.held_record.take() {
             self.writer
-                .push(&with_position(record, LastCapturedTransaction { records, ..txn.last }, is_last))
+                .push(&with_position(
+                    record,
+                    LastCapturedTransaction { records, ..txn.latest_change },
+                    is_last,
+                ))
                 .await?;
-            self.advance_within(txn, records, is_last);
+            self.advance_within_transaction(txn, records, is_last);
         }
         Ok(())
     }
 
     /// Moves the position into the open transaction, to just after its change with the number `records`.
-    fn advance_within(&mut self, txn: &mut OpenTransaction, records: u64, is_last: bool) {
-        let position = self.writer.position();
+    fn advance_within_transaction(&mut self, txn: &mut OpenTransaction, records: u64, is_last: bool) {
+        let position = self.writer.wal_position_mut();
         (position.last, position.is_transaction_open) =
-            (Some(LastCapturedTransaction { records, ..txn.last }), !is_last);
+            (Some(LastCapturedTransaction { records, ..txn.latest_change }), !is_last);
         txn.records_in_log = records;
     }
 
     /// Returns the next message. While waiting, writes the buffered records, confirms the committed LSN, and sends
     /// heartbeats.
-    pub(super) async fn next(&mut self) -> Result<StreamMessage, StopReason> {
+    pub(super) async fn next_message(&mut self) -> Result<StreamMessage, StopReason> {
         loop {
             match self.stream.try_recv_copy_data() {
                 Ok(Some(message)) => {
                     let message = StreamMessage::parse(message).ok_or_else(|| {
-                        CliExitCode::Error.because("the replication stream is not in the pgoutput format")
+                        CliExitCode::Error
+                            .with_message("the replication stream is not in the pgoutput format")
                     })?;
-                    match self.track(message).await? {
+                    match self.update_stream_state(message).await? {
                         Some(message) => return Ok(message),
                         None => continue,
                     }
@@ -416,40 +431,41 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             let is_awaited = self.reply_requested && writer.durable_lsn < writer.read_lsn;
             let is_ready = writer.is_idle() && !self.in_transaction && writer.has_records();
             let should_linger =
-                is_ready && self.send_delay > BACKLOG_THRESHOLD && self.linger_until > Instant::now();
+                is_ready && self.server_send_delay > BACKLOG_THRESHOLD && self.linger_until > Instant::now();
             if is_ready && !should_linger
-                || writer.is_idle() && (writer.heartbeat.is_some() || !self.in_transaction && is_awaited)
+                || writer.is_idle()
+                    && (writer.pending_heartbeat.is_some() || !self.in_transaction && is_awaited)
             {
                 writer.send_buffered();
                 self.linger_until = Instant::now() + BACKLOG_LINGER;
             }
             let has_progress = self.confirmed_lsn < writer.durable_lsn;
             if has_progress && self.next_confirm <= Instant::now() || self.reply_requested && !is_awaited {
-                self.confirm(false).await?;
+                self.confirm_durable_lsn(false).await?;
             }
             // Yield, so that a backlog cannot starve the writer task.
             yield_now().await;
             tokio::select! {
                 biased;
                 written = self.writer.wait_for_commit() => written?,
-                () = sleep_until(self.next_heartbeat) => self.heartbeat().await?,
+                () = sleep_until(self.next_heartbeat) => self.check_and_queue_heartbeat().await?,
                 () = sleep_until(self.next_confirm), if self.confirmed_lsn < self.writer.durable_lsn => {}
                 () = sleep_until(self.linger_until), if should_linger => {}
-                filled = self.stream.fill() => filled.context(|| "the replication stream has ended".to_owned())?,
+                filled = self.stream.fill_receive_buffer() => filled.context(|| "the replication stream has ended".to_owned())?,
             }
         }
     }
 
     /// Classifies the error with which the server ended the stream.
     fn classify_stream_error(&mut self, error: &PostgresError) -> StopReason {
-        if is_conversion_error(error) && !self.is_unconverted {
+        if is_conversion_error(error) && !self.uses_database_encoding {
             return StopReason::UnconvertibleText;
         }
         if is_missing_publication(error) {
             let description = format!(
                 "the slot contains changes {} from a time when the publication {} did not exist, which PostgreSQL \
                  cannot decode. The changes of that time are missing",
-                database_log_divergence::describe_position(self.writer.position()),
+                database_log_divergence::describe_position(self.writer.wal_position_mut()),
                 self.config.publication
             );
             return CdcGap { description, is_undecodable: true }.into();
@@ -458,47 +474,52 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         // cause.
         let is_transient = error.has_sqlstate("55000") || error.has_sqlstate("22023");
         let exit = if is_transient { CliExitCode::Unreachable } else { error.exit_code() };
-        exit.because("the replication stream has ended").caused_by(error).into()
+        exit.with_message("the replication stream has ended").caused_by(error).into()
     }
 
     /// Updates the stream state from a message. Returns `None` if the caller does not need the message.
-    async fn track(&mut self, message: StreamMessage) -> Result<Option<StreamMessage>, StopReason> {
+    async fn update_stream_state(
+        &mut self,
+        message: StreamMessage,
+    ) -> Result<Option<StreamMessage>, StopReason> {
         match message {
             StreamMessage::Keepalive { end, reply_requested: requested } => {
                 (self.received_lsn, self.reply_requested) = (end, self.reply_requested || requested);
             }
             StreamMessage::Begin { delay_us: waited_us, .. } => {
-                (self.in_transaction, self.send_delay) =
+                (self.in_transaction, self.server_send_delay) =
                     (true, Duration::from_micros(waited_us.try_into().unwrap_or(0)));
             }
             StreamMessage::Commit { end } => (self.in_transaction, self.received_lsn) = (false, end),
             StreamMessage::Type { id, base_type_id } => {
-                self.base_types.insert(id, base_type_id);
+                self.domain_base_types.insert(id, base_type_id);
                 return Ok(None);
             }
             StreamMessage::Relation(mut relation) => {
-                if self.is_unconverted {
+                if self.uses_database_encoding {
                     convert_names(&mut self.sql, &mut relation).await?;
                 }
                 for column in &mut relation.columns {
                     column.base_type_id =
-                        *self.base_types.get(&column.type_id).unwrap_or(&column.base_type_id);
+                        *self.domain_base_types.get(&column.type_id).unwrap_or(&column.base_type_id);
                 }
-                self.last_described = Some(relation.id);
-                self.tracker.describe(relation);
+                self.last_described_table = Some(relation.id);
+                self.tracker.store_description(relation);
                 return Ok(None);
             }
             StreamMessage::Change { table, .. } => {
-                self.partition = self.last_described.take().filter(|id| *id != table);
+                self.current_partition_id = self.last_described_table.take().filter(|id| *id != table);
             }
-            StreamMessage::Truncate { .. } => (self.last_described, self.partition) = (None, None),
+            StreamMessage::Truncate { .. } => {
+                (self.last_described_table, self.current_partition_id) = (None, None);
+            }
             _ => {}
         }
         Ok(Some(message))
     }
 
     /// Tells the server up to which LSN the log has its changes.
-    async fn confirm(&mut self, request_reply: bool) -> Result<(), StopReason> {
+    async fn confirm_durable_lsn(&mut self, request_reply: bool) -> Result<(), StopReason> {
         // If the server counts the capture as a synchronous standby, a confirmation releases the commits that wait for
         // a real one. So check the setting each time.
         match server_issues(&mut self.sql).await {
@@ -513,37 +534,42 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         (self.confirmed_lsn, self.reply_requested) = (self.writer.durable_lsn, false);
         let sent = self
             .stream
-            .send_copy_data(&pgoutput::status_update(self.received_lsn, self.confirmed_lsn, request_reply))
+            .send_copy_data(&pgoutput::encode_status_update(
+                self.received_lsn,
+                self.confirmed_lsn,
+                request_reply,
+            ))
             .await;
         Ok(sent.context(|| "the replication stream has ended".to_owned())?)
     }
 
     /// Checks the slot, the publication and the tables, and queues a heartbeat with the current lag.
-    async fn heartbeat(&mut self) -> Result<(), StopReason> {
+    async fn check_and_queue_heartbeat(&mut self) -> Result<(), StopReason> {
         let (config, sql) = (self.config, &mut self.sql);
         let slot = database_log_divergence::check_slot(
             ReplicationSlot::find(sql, &config.slot).await?,
             &config.slot,
-            self.writer.position(),
+            self.writer.wal_position_mut(),
         )?;
-        let end = Box::pin(self.tracker.observe(sql, self.writer)).await?;
+        let end = Box::pin(self.tracker.observe_catalog(sql, self.writer)).await?;
         let read = self.writer.read_lsn.max(slot.confirmed_lsn);
         let behind_since =
-            self.lag_marker.filter(|(lag_marker, _)| read < *lag_marker).map(|(_, since)| since);
-        let lag = behind_since.map_or(Duration::ZERO, |since| since.elapsed().max(self.send_delay));
+            self.earlier_wal_end_sample.filter(|(lag_marker, _)| read < *lag_marker).map(|(_, since)| since);
+        let lag = behind_since.map_or(Duration::ZERO, |since| since.elapsed().max(self.server_send_delay));
         if behind_since.is_none() {
-            (self.lag_marker, self.send_delay) = (Some((end, Instant::now())), Duration::ZERO);
+            (self.earlier_wal_end_sample, self.server_send_delay) =
+                (Some((end, Instant::now())), Duration::ZERO);
         }
-        self.writer.heartbeat = Some(CdcProgress {
-            at_ms: self.client.time_ms().await.map_err(CliError::from)?,
+        self.writer.pending_heartbeat = Some(CdcProgress {
+            last_read_at_ms: self.client.time_ms().await.map_err(CliError::from)?,
             lag_s: lag.as_secs(),
             lag_bytes: end.saturating_sub(read),
-            retained_bytes: end.saturating_sub(slot.restart_lsn),
+            retained_wal_bytes: end.saturating_sub(slot.restart_lsn),
         });
         self.writer.capture.last_error = None;
         self.next_heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
         // Request a reply. It shows how far the server has read, even through WAL that contains no changes for this
         // capture.
-        self.confirm(true).await
+        self.confirm_durable_lsn(true).await
     }
 }

@@ -18,7 +18,7 @@ use sequor_capture_state::{
 use sequor_cli_common::{
     connection::{self, with_client},
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
-    global_flags::{GlobalArgs, session_ttl},
+    global_flags::{GlobalArgs, parse_session_ttl},
     process_lifecycle::print_progress,
     signals::ShutdownSignalListener,
 };
@@ -33,8 +33,8 @@ use super::{
     connection::{Connection, PostgresError, SourceDatabase},
     database_log_divergence::{self, ReplayDeduplicator, ServerTimelineHistory},
     database_setup::{
-        CaptureConfig, ReplicationSlot, ensure_ready, ensure_server_ready, ensure_tables_exist, fix_issues,
-        server_issues,
+        CaptureConfig, ReplicationSlot, ensure_issues_auto_fixable, ensure_server_ready, ensure_tables_exist,
+        fix_issues, server_issues,
     },
     log_writer::CaptureWriter,
     parse_capture_name,
@@ -96,7 +96,7 @@ pub(super) struct RunArgs {
     skip_unfit: bool,
 
     /// How long standbys wait if this machine or its connection dies: 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_session_ttl)]
     ttl: Duration,
 }
 
@@ -112,16 +112,16 @@ pub(super) async fn run(args: RunArgs, global: &GlobalArgs) -> Result<(), CliErr
             database,
             config,
             accepts_gap,
-            changes_columns: args.change_columns,
-            removes_tables: args.remove_tables,
+            allows_column_changes: args.change_columns,
+            allows_table_removal: args.remove_tables,
             has_connected: false,
-            reads_unconverted: false,
-            last_reported: String::new(),
+            uses_database_encoding: false,
+            last_progress_message: String::new(),
             backoff: Duration::ZERO,
         };
         tokio::select! {
             _ = stop.next() => Ok(()),
-            failure = Box::pin(runner.serve(args.ttl)) => failure,
+            failure = Box::pin(runner.run_with_retries(args.ttl)) => failure,
         }
     })
     .await
@@ -139,7 +139,7 @@ async fn gap_if_slot_was_read(sql: &mut Connection, slot: &str) -> Result<Option
         quote_literal(slot)
     );
     Ok(sql.query_opt::<1>(&find).await?.map(|_| {
-        database_log_divergence::gap(format!(
+        database_log_divergence::new_gap(format!(
             "the slot {slot} has been read before, by another cluster or by this one before it was restored from \
              a backup. The log lacks the changes that were read then"
         ))
@@ -153,33 +153,33 @@ struct CaptureRunner<'a> {
     config: CaptureConfig,
     /// Whether to accept the next gap (`--accept-new-history`).
     accepts_gap: bool,
-    changes_columns: bool,
-    removes_tables: bool,
+    allows_column_changes: bool,
+    allows_table_removal: bool,
     /// Whether the database has accepted this process's address and credentials once. From then on, a rejection is
     /// probably temporary, as during a rotation of passwords.
     has_connected: bool,
     /// Whether the next attempt reads text in the database's encoding: see `text_encoding.rs`.
-    reads_unconverted: bool,
+    uses_database_encoding: bool,
     /// The last progress message, to suppress repeats.
-    last_reported: String,
+    last_progress_message: String,
     backoff: Duration,
 }
 
 impl CaptureRunner<'_> {
     fn report_once(&mut self, message: String) {
-        if self.last_reported != message {
+        if self.last_progress_message != message {
             print_progress(&message);
-            self.last_reported = message;
+            self.last_progress_message = message;
         }
     }
 
     /// Runs the capture until an error occurs that a retry cannot fix.
-    async fn serve(&mut self, ttl: Duration) -> Result<(), CliError> {
+    async fn run_with_retries(&mut self, ttl: Duration) -> Result<(), CliError> {
         loop {
             let lock = self.acquire_lock(ttl).await?;
             let work = async {
                 loop {
-                    if let Some(failure) = self.attempt(&lock).await? {
+                    if let Some(failure) = self.run_attempt(&lock).await? {
                         self.report_once(format!("retrying: {failure}"));
                         self.backoff = (self.backoff * 2).clamp(Duration::from_millis(50), BACKOFF_MAX);
                         sleep(self.backoff).await;
@@ -208,7 +208,9 @@ impl CaptureRunner<'_> {
                 Ok(result) => result,
                 Err(_) => {
                     let report_holder = async {
-                        if let Some(holder) = client.holders(&lock_name).await.unwrap_or_default().first() {
+                        if let Some(holder) =
+                            client.locks().holders(&lock_name).await.unwrap_or_default().first()
+                        {
                             self.report_once(format!(
                                 "waiting to take over from {}. If that process is dead, its lock expires within \
                                  its --ttl",
@@ -231,7 +233,7 @@ impl CaptureRunner<'_> {
     }
 
     /// Makes one attempt. Returns `Ok(Some(failure))` after a transient failure, for which the caller should back off.
-    async fn attempt(&mut self, lock: &Lock) -> Result<Option<CliError>, CliError> {
+    async fn run_attempt(&mut self, lock: &Lock) -> Result<Option<CliError>, CliError> {
         let retry_if_transient =
             |failure| if is_transient(&failure) { Ok(Some(failure)) } else { Err(failure) };
         let opened = async {
@@ -248,12 +250,14 @@ impl CaptureRunner<'_> {
                 let capture = self.new_capture(producer.initial_state().next.0 > 0).await?;
                 let mut writer = CaptureWriter::new(lock, producer, (capture, Revision(0)), tables);
                 // Store the capture before creating its slot, so that the slot can never be orphaned.
-                writer.heartbeat =
-                    Some(CdcProgress { at_ms: self.client.time_ms().await?, ..CdcProgress::default() });
+                writer.pending_heartbeat = Some(CdcProgress {
+                    last_read_at_ms: self.client.time_ms().await?,
+                    ..CdcProgress::default()
+                });
                 writer
             }
         };
-        let stopped = match Box::pin(self.read(lock, &mut writer)).await {
+        let stopped = match Box::pin(self.connect_and_replicate(lock, &mut writer)).await {
             Ok(()) => None,
             Err(StopReason::Gap(gap)) => {
                 writer.capture.gap = Some(gap.clone());
@@ -261,11 +265,11 @@ impl CaptureRunner<'_> {
             }
             Err(StopReason::ConfigMismatch(reason)) => {
                 return Err(
-                    CliExitCode::Precondition.because(format!("the capture was not started: {reason}"))
+                    CliExitCode::Precondition.with_message(format!("the capture was not started: {reason}"))
                 );
             }
             Err(StopReason::UnconvertibleText) => {
-                self.reads_unconverted = true;
+                self.uses_database_encoding = true;
                 None
             }
             Err(StopReason::Failure(failure)) => {
@@ -279,7 +283,7 @@ impl CaptureRunner<'_> {
     }
 
     fn gap_failure(&self, gap: &CdcGap) -> CliError {
-        CliExitCode::Precondition.because(format!(
+        CliExitCode::Precondition.with_message(format!(
             "the capture {} stopped: {}. To continue with the changes that the database still has, start it once \
              with --accept-new-history, which appends a record that marks the gap",
             self.name, gap.description
@@ -300,13 +304,13 @@ impl CaptureRunner<'_> {
         let cannot = || format!("cannot connect to {}", self.database.display_name);
         let ((stream, one), (sql, other)) = match both {
             Err(error) if self.has_connected => {
-                Err(CliExitCode::Unreachable.because(cannot()).caused_by(&error))
+                Err(CliExitCode::Unreachable.with_message(cannot()).caused_by(&error))
             }
             both => both.context(cannot),
         }?;
         match one == other {
             true => Ok((stream, sql)),
-            false => Err(CliExitCode::Unreachable.because(
+            false => Err(CliExitCode::Unreachable.with_message(
                 "the replication connection and the SQL connection have reached different servers at the \
                  same database address",
             )),
@@ -315,28 +319,29 @@ impl CaptureRunner<'_> {
 
     /// Checks the database's prerequisites, and returns the state of a new capture.
     async fn new_capture(&self, existed_before: bool) -> Result<CdcState, CliError> {
-        let CaptureConfig { source, mapping, topic_prefix, slot, publication, backfill, .. } =
+        let CaptureConfig { source, mapping, topic_prefix, slot, publication, backfills_outbox, .. } =
             self.config.clone();
         let (issues, sql, catalog) = check_prerequisites(&self.database, Some(&self.config)).await?;
-        ensure_ready(&issues)?;
+        ensure_issues_auto_fixable(&issues)?;
         let mut sql = sql.expect("a missing replication connection is an unmet prerequisite");
         let catalog = catalog.expect("there is a configuration");
-        let system = ServerTimelineHistory::query(&mut sql).await?.system;
+        let system = ServerTimelineHistory::query(&mut sql).await?.system_identifier;
         // Ignore errors: a principal that may run one capture need not have access to the others.
-        let others = CdcState::statuses(self.client).await.unwrap_or_default();
+        let others = CdcState::list_statuses(self.client).await.unwrap_or_default();
         if let Some(other) = others.iter().find(|it| it.capture.system == system && it.capture.slot == slot) {
             let other = &other.capture.name;
-            return Err(CliExitCode::Precondition.because(format!(
+            return Err(CliExitCode::Precondition.with_message(format!(
                 "the capture {other} already reads the slot {slot}: pass a different --slot"
             )));
         }
         if let Some(prefix) = &topic_prefix {
             ensure_topics_are_unused(self.client, prefix, &catalog, &others, existed_before).await?;
         }
-        for quoted in catalog.tables.iter().map(|table| &table.quoted).filter(|_| existed_before && backfill)
+        for quoted in
+            catalog.tables.iter().map(|table| &table.quoted).filter(|_| existed_before && backfills_outbox)
         {
             if sql.query_opt::<1>(&format!("SELECT 1 FROM {quoted} LIMIT 1")).await?.is_some() {
-                return Err(CliExitCode::Precondition.because(format!(
+                return Err(CliExitCode::Precondition.with_message(format!(
                     "the capture was not started: a capture {} existed before, so the log may already contain the \
                      rows that are in {quoted}. Pass --from-now to skip those rows, or choose another capture name \
                      to append them",
@@ -345,7 +350,7 @@ impl CaptureRunner<'_> {
             }
         }
         if ReplicationSlot::find(&mut sql, &slot).await?.is_some() && catalog.publication.is_none() {
-            return Err(CliExitCode::Precondition.because(format!(
+            return Err(CliExitCode::Precondition.with_message(format!(
                 "the slot {slot} exists, but the publication {publication} does not. A slot cannot decode changes \
                  from before its publication was created: pass --publication with an existing one, or a different \
                  --slot"
@@ -376,33 +381,38 @@ impl CaptureRunner<'_> {
 
     /// Connects to the database, checks that its history has not diverged from the log, and reads the replication
     /// stream. Returns `Ok` if the stream has to start again.
-    async fn read(&mut self, lock: &Lock, writer: &mut CaptureWriter<'_>) -> Result<(), StopReason> {
+    async fn connect_and_replicate(
+        &mut self,
+        lock: &Lock,
+        writer: &mut CaptureWriter<'_>,
+    ) -> Result<(), StopReason> {
         let app_name = application_name(self.client, lock);
         let (mut stream, mut sql) = self.connect(&app_name).await?;
         self.has_connected = true;
         ensure_server_ready(&server_issues(&mut sql).await?)?;
         let mut server = ServerTimelineHistory::query(&mut stream).await?;
         let (hosts, capture) = (self.database.host_count(), &writer.capture);
-        let is_former = capture.system == server.system
+        let is_former = capture.system == server.system_identifier
             && capture.position.as_ref().is_some_and(|it| server.timeline < it.timeline);
-        if is_former && hosts > 1 && (!self.accepts_gap || self.database.skipped_hosts < hosts) {
-            self.database.skipped_hosts += 1;
+        if is_former && hosts > 1 && (!self.accepts_gap || self.database.host_rotation_count < hosts) {
+            self.database.host_rotation_count += 1;
             let reason = "this host is a former primary; another host may be the current one. If none is, pass \
                  --accept-new-history";
-            return Err(CliExitCode::Unreachable.because(reason).into());
+            return Err(CliExitCode::Unreachable.with_message(reason).into());
         }
         if let Some(gap) = writer.capture.gap.clone().filter(|_| !self.accepts_gap) {
             return Err(gap.into());
         }
         let catalog = Catalog::read(&mut sql, &self.config, &writer.table_ids()).await?;
-        self.check_config_matches(writer, &catalog, &server.system)?;
+        self.check_config_matches(writer, &catalog, &server.system_identifier)?;
         self.check_server_matches(&mut writer.capture, &server)?;
         take_over_slot(&mut sql, &self.config.slot, &app_name).await?;
         if writer.capture.position.is_none() || writer.capture.gap.is_some() {
-            Box::pin(self.initialize((&mut sql, &app_name), &server, &catalog, writer)).await?;
+            Box::pin(self.init_publication_and_slot((&mut sql, &app_name), &server, &catalog, writer))
+                .await?;
             server = ServerTimelineHistory::query(&mut stream).await?;
         }
-        let position = server.resume_position(writer.position())?;
+        let position = server.resume_position(writer.wal_position_mut())?;
         let config = self.config.clone();
         let slot = ReplicationSlot::find(&mut sql, &config.slot).await?;
         let slot = database_log_divergence::check_slot(slot, &config.slot, &position)?;
@@ -415,10 +425,15 @@ impl CaptureRunner<'_> {
         }
         writer.capture.position = Some(position);
         Box::pin(self.adopt_config(&mut sql, writer)).await?;
-        Box::pin(backfill::prepare(&mut sql, &config, writer)).await?;
-        let mut reader =
-            ReplicationReader::start(self.client, &config, self.reads_unconverted, (stream, sql), writer)
-                .await?;
+        Box::pin(backfill::begin_pending_backfill(&mut sql, &config, writer)).await?;
+        let mut reader = ReplicationReader::start(
+            self.client,
+            &config,
+            self.uses_database_encoding,
+            (stream, sql),
+            writer,
+        )
+        .await?;
         self.report_once(format!(
             "capturing {} from {}. `sequor tail -f --producer {}` prints the records",
             config.source,
@@ -426,12 +441,12 @@ impl CaptureRunner<'_> {
             CdcState::producer_name(self.name)
         ));
         if reader.writer.capture.backfill != BackfillProgress::Done {
-            return backfill::append(&mut reader).await;
+            return backfill::append_existing_rows(&mut reader).await;
         }
         let mut has_caught_up = false;
-        let ended = reader.run(replay, server.wal_end, &mut has_caught_up).await;
+        let ended = reader.run(replay, server.wal_end_lsn, &mut has_caught_up).await;
         if has_caught_up {
-            (self.accepts_gap, self.reads_unconverted, self.backoff) = (false, false, Duration::ZERO);
+            (self.accepts_gap, self.uses_database_encoding, self.backoff) = (false, false, Duration::ZERO);
         }
         ended
     }
@@ -446,13 +461,13 @@ impl CaptureRunner<'_> {
         let catalog = Catalog::read(sql, config, &stored).await?;
         database_log_divergence::check_publication(&catalog, &config.publication, writer)?;
         let is_known = |name: &str| writer.capture.source.tables().iter().any(|known| known == name);
-        let added = catalog.named_tables().filter(|table| !stored.contains(&table.id));
+        let added = catalog.command_line_tables().filter(|table| !stored.contains(&table.id));
         let added: Vec<_> =
-            added.filter(|table| !catalog.given_name(table.id).is_some_and(is_known)).collect();
+            added.filter(|table| !catalog.command_line_name(table.id).is_some_and(is_known)).collect();
         if !added.is_empty() {
             fix_issues(
                 sql,
-                &[config.backfill_issues(&catalog, &added), config.issues(&catalog, &added)].concat(),
+                &[config.backfill_issues(&catalog, &added), config.setup_issues(&catalog, &added)].concat(),
             )
             .await?;
         }
@@ -508,15 +523,16 @@ impl CaptureRunner<'_> {
             removal_reason(catalog, table) == Some("deselected")
                 && capture.source.tables().contains(&table.given_name)
         };
-        if let Some(table) = writer.tables().values().find(is_left_out).filter(|_| !self.removes_tables) {
+        if let Some(table) = writer.tables().values().find(is_left_out).filter(|_| !self.allows_table_removal)
+        {
             return mismatch(format!(
                 "the capture has so far run with `{}`. To stop capturing {}, pass --remove-tables",
                 capture.source, table.schema.name
             ));
         }
         let mut returned =
-            catalog.named_tables().filter(|table| capture.removed_outboxes.contains(&table.id));
-        if let Some(table) = returned.next().filter(|_| self.config.backfill) {
+            catalog.command_line_tables().filter(|table| capture.removed_outboxes.contains(&table.id));
+        if let Some(table) = returned.next().filter(|_| self.config.backfills_outbox) {
             return mismatch(format!(
                 "the outbox {} was captured before, so the log may already contain its rows. Pass --from-now to skip \
                  them, and insert the rows again that it has received since its `removed` record",
@@ -526,7 +542,7 @@ impl CaptureRunner<'_> {
         let excluded = |all: &[String]| all.iter().cloned().collect::<BTreeSet<_>>();
         let has_same_columns = (&capture.key, &capture.value) == (&mapping.key, &mapping.value)
             && excluded(&capture.excluded_columns) == excluded(&mapping.exclude_column);
-        if !has_same_columns && !self.changes_columns {
+        if !has_same_columns && !self.allows_column_changes {
             return mismatch(format!(
                 "the capture has so far run with `{}`. A different --key, --value or --exclude-column changes the \
                  records that its consumers get. If that is intended, pass --change-columns",
@@ -544,52 +560,59 @@ impl CaptureRunner<'_> {
         capture: &mut CdcState,
         server: &ServerTimelineHistory,
     ) -> Result<(), StopReason> {
-        if capture.system == server.system {
+        if capture.system == server.system_identifier {
             return Ok(());
         }
         let what = format!(
             "the server at {} is not the one that the capture read at {}: its system identifier is {}, not {}",
-            self.database.display_name, capture.database, server.system, capture.system
+            self.database.display_name, capture.database, server.system_identifier, capture.system
         );
         if !self.accepts_gap {
             return Err(StopReason::ConfigMismatch(format!(
                 "{what}. If the database has moved there or pg_upgrade has upgraded it, pass --accept-new-history"
             )));
         }
-        capture.gap.get_or_insert(database_log_divergence::gap(what));
+        capture.gap.get_or_insert(database_log_divergence::new_gap(what));
         Ok(())
     }
 
     /// Creates the publication and the slot if they are missing, and sets the position to the slot's. After a gap,
     /// appends a record that marks it.
-    async fn initialize(
+    async fn init_publication_and_slot(
         &mut self,
         (sql, app_name): (&mut Connection, &str),
         server: &ServerTimelineHistory,
         catalog: &Catalog,
         writer: &mut CaptureWriter<'_>,
     ) -> Result<(), StopReason> {
-        if writer.heartbeat.is_some() {
+        if writer.pending_heartbeat.is_some() {
             writer.flush().await?;
         }
         let (config, gap) = (&self.config, writer.capture.gap.clone());
         let is_removed =
             |id| writer.tables().get(id).is_some_and(|table| removal_reason(catalog, table).is_some());
         let tables: Vec<_> = catalog.tables.iter().filter(|table| !is_removed(&table.id)).collect();
-        let mut issues = config.issues(catalog, &tables);
+        let mut issues = config.setup_issues(catalog, &tables);
         issues.extend(config.slot_issue(sql).await?);
         issues.extend(config.generated_columns_issue(catalog));
         fix_issues(sql, &issues).await?;
-        let before = writer.capture.position.clone().filter(|_| writer.capture.system == server.system);
+        let before =
+            writer.capture.position.clone().filter(|_| writer.capture.system == server.system_identifier);
         let (slot, is_slot_kept) = match ReplicationSlot::find(sql, &config.slot).await? {
-            Some(slot) if slot.is_lost => {
+            Some(slot) if slot.is_invalidated => {
                 ReplicationSlot::drop(sql, &config.slot).await?;
                 (ReplicationSlot::create(sql, &config.slot).await?, false)
             }
             Some(mut slot) => {
                 if gap.as_ref().is_some_and(|gap| gap.is_undecodable) {
                     let from = before.as_ref().map_or(0, |position| position.end).max(slot.confirmed_lsn);
-                    Box::pin(undecodable_wal::skip((&self.database, app_name), sql, config, from)).await?;
+                    Box::pin(undecodable_wal::skip_undecodable_transactions(
+                        (&self.database, app_name),
+                        sql,
+                        config,
+                        from,
+                    ))
+                    .await?;
                     slot = ReplicationSlot::find(sql, &config.slot).await?.unwrap_or(slot);
                 }
                 print_progress(&format!(
@@ -604,7 +627,7 @@ impl CaptureRunner<'_> {
         let is_recreated = writer.capture.is_recreated && writer.capture.position.is_none();
         let uncertain_until = match before {
             Some(it) => it.end.max(it.uncertain_until).max(it.last.map_or(0, |last| last.commit + 1)),
-            None if is_recreated && is_slot_kept => server.wal_end,
+            None if is_recreated && is_slot_kept => server.wal_end_lsn,
             None => 0,
         };
         let catalog = Catalog::read(sql, config, &writer.table_ids()).await?;
@@ -638,7 +661,8 @@ impl CaptureRunner<'_> {
             ..SourceWalPosition::default()
         };
         let capture = &mut writer.capture;
-        (capture.position, capture.gap, capture.system) = (Some(position), None, server.system.clone());
+        (capture.position, capture.gap, capture.system) =
+            (Some(position), None, server.system_identifier.clone());
         Ok(writer.flush().await?)
     }
 }

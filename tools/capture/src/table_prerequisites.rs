@@ -22,7 +22,7 @@ impl CaptureConfig {
     }
 
     /// Returns the unmet prerequisites of `tables` and of the publication.
-    pub(super) fn issues(&self, catalog: &Catalog, tables: &[&CatalogTable]) -> Vec<SetupIssue> {
+    pub(super) fn setup_issues(&self, catalog: &Catalog, tables: &[&CatalogTable]) -> Vec<SetupIssue> {
         let of_tables = tables.iter().flat_map(|table| self.table_issues(catalog, table));
         of_tables.chain(self.publication_issues(catalog, tables)).collect()
     }
@@ -30,7 +30,9 @@ impl CaptureConfig {
     /// Returns the privileges that are missing to read the existing rows of an outbox.
     pub(super) fn backfill_issues(&self, catalog: &Catalog, tables: &[&CatalogTable]) -> Vec<SetupIssue> {
         let (role, mut issues) = (&catalog.role, Vec::new());
-        for CatalogTable { quoted, may_read, hides_rows, .. } in tables.iter().filter(|_| self.backfill) {
+        for CatalogTable { quoted, may_read, hides_rows, .. } in
+            tables.iter().filter(|_| self.backfills_outbox)
+        {
             let what =
                 format!("{role} may not read all existing rows of {quoted}. Pass --from-now to skip them");
             issues.extend(
@@ -51,7 +53,8 @@ impl CaptureConfig {
                 .filter(|(table, column)| matches_column(pattern, &table.name, &column.name))
                 .collect();
             let is_needed = matched.iter().any(|(table, column)| {
-                let mut needed = table.root().key.iter().chain(&self.mapping.key).chain(&self.mapping.value);
+                let mut needed =
+                    table.root_part().key.iter().chain(&self.mapping.key).chain(&self.mapping.value);
                 needed.any(|name| *name == column.name)
             });
             let what = match (matched.is_empty(), is_needed) {
@@ -176,7 +179,7 @@ impl CaptureConfig {
     /// Returns whether `--key` or `--value` need REPLICA IDENTITY FULL. Without it, a DELETE carries only the key
     /// columns, and an UPDATE omits unchanged TOASTed values.
     fn needs_full_identity(&self, table: &CatalogTable) -> bool {
-        self.mapping.key.as_ref().is_some_and(|name| !table.root().key.contains(name))
+        self.mapping.key.as_ref().is_some_and(|name| !table.root_part().key.contains(name))
             || table.columns.iter().any(|it| it.is_toastable && self.mapping.value.as_ref() == Some(&it.name))
     }
 
@@ -217,7 +220,7 @@ impl CaptureConfig {
         } else if needs_full {
             let what = format!("not every change of {name} includes the column for --key or --value");
             setup_issue(what, set_identity("FULL"))
-        } else if table.root().identity == 'f' {
+        } else if table.root_part().identity == 'f' {
             let what = format!(
                 "{} has REPLICA IDENTITY FULL, but its partition {name} does not, so old rows would have wrong NULLs",
                 table.quoted
@@ -231,7 +234,7 @@ impl CaptureConfig {
                     setup_issue(format!("{what}. Add a primary key, or use whole rows"), set_identity("FULL"))
                 }
             }
-        } else if table.root().key.iter().any(|column| !part.key.contains(column)) {
+        } else if table.root_part().key.iter().any(|column| !part.key.contains(column)) {
             let what =
                 format!("the replica identity of the partition {name} lacks the key of {}", table.quoted);
             setup_issue(what, set_identity("FULL"))
@@ -255,7 +258,7 @@ impl CaptureConfig {
             };
             return vec![SetupIssue {
                 description: format!("there is no publication {name}"),
-                sql: format!(
+                fix_sql: format!(
                     "CREATE PUBLICATION {quoted_name}{of} WITH (publish = '{publish}', publish_via_partition_root = \
                      true{generated})"
                 ),
@@ -293,7 +296,7 @@ impl CaptureConfig {
                 }
                 issues.push(SetupIssue {
                     description: format!("the publication {name} does not include {quoted}"),
-                    sql: format!("{alter} ADD TABLE {quoted}"),
+                    fix_sql: format!("{alter} ADD TABLE {quoted}"),
                     is_auto_fixed: table.is_owned && self.may_alter_publication(catalog),
                 });
             } else if table.is_filtered {

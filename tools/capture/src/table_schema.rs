@@ -14,9 +14,9 @@ use sequor_client::Record;
 use serde_json::{Value, json};
 
 use super::{
-    catalog::{Catalog, CatalogColumn, CatalogTable, precedes},
+    catalog::{Catalog, CatalogColumn, CatalogTable, xid_precedes},
     column_exclusion::exclude_columns,
-    connection::{Connection, columns},
+    connection::{Connection, into_column_array},
     pgoutput::{Relation, RelationColumn, mapped_type_id},
     record_mapping::{is_excluded, json_value, with_change_headers},
     table_topics::table_topic,
@@ -37,7 +37,7 @@ pub(super) fn current_schema(
         type_id: column.type_id,
         type_modifier: column.type_modifier,
         base_type_id: mapped_type_id(column.base_type_id),
-        is_key: table.root().key.contains(&column.name),
+        is_key: table.root_part().key.contains(&column.name),
         excluded_by: None,
     };
     let topic = capture.topic_prefix.as_ref().map(|it| table_topic(it, &table.namespace, &table.name));
@@ -49,36 +49,37 @@ pub(super) fn current_schema(
 
 /// A column that a table may have had at the time of a change.
 struct Candidate<'a> {
-    id: u16,
-    stored: Option<&'a CdcColumn>,
-    now: Option<&'a CatalogColumn>,
+    column_id: u16,
+    stored_column: Option<&'a CdcColumn>,
+    current_column: Option<&'a CatalogColumn>,
 }
 
 impl Candidate<'_> {
     fn has_name(&self, name: &[u8]) -> bool {
-        let names = [self.stored.map(|it| &it.name), self.now.map(|it| &it.name)];
+        let names = [self.stored_column.map(|it| &it.name), self.current_column.map(|it| &it.name)];
         names.into_iter().flatten().any(|known| known.as_bytes() == name)
     }
 
     /// Returns whether the column existed both before and after the change.
-    fn is_certain(&self) -> bool {
-        self.stored.is_some() && self.now.is_some_and(|it| it.is_published(false))
+    fn exists_before_and_after(&self) -> bool {
+        self.stored_column.is_some() && self.current_column.is_some_and(|it| it.is_published(false))
     }
 
     /// Returns whether this is the `described` column of a change in the transaction `xid`, rather than one of the
     /// `later` candidates.
-    fn is(&self, described: &RelationColumn, xid: u32, later: &[Self]) -> bool {
+    fn matches_described_column(&self, described: &RelationColumn, xid: u32, later: &[Self]) -> bool {
         // The description cannot skip a certain column, so a namesake beyond one is another column.
-        let later = &later[..later.iter().position(Self::is_certain).map_or(later.len(), |at| at + 1)];
+        let later =
+            &later[..later.iter().position(Self::exists_before_and_after).map_or(later.len(), |at| at + 1)];
         let has_name = self.has_name(&described.name);
         if has_name != later.iter().any(|other| other.has_name(&described.name)) {
-            return has_name || self.is_certain();
+            return has_name || self.exists_before_and_after();
         }
-        match self.now {
-            Some(now) if now.is_dropped => precedes(xid, now.xid),
-            Some(now) => has_name || now.generated.is_empty() || self.stored.is_some(),
+        match self.current_column {
+            Some(now) if now.is_dropped => xid_precedes(xid, now.xid),
+            Some(now) => has_name || now.generated.is_empty() || self.stored_column.is_some(),
             // The whole table was dropped.
-            None => self.stored.is_some_and(|stored| stored.type_id == described.type_id),
+            None => self.stored_column.is_some_and(|stored| stored.type_id == described.type_id),
         }
     }
 }
@@ -94,9 +95,9 @@ fn column_ids(stored: &CdcTable, relation: &Relation, now: Option<&CatalogTable>
     ids.sort_unstable();
     ids.dedup();
     let candidate = |id: &u16| Candidate {
-        id: *id,
-        stored: known.iter().find(|column| column.id == *id),
-        now: now.and_then(|table| table.column(*id)),
+        column_id: *id,
+        stored_column: known.iter().find(|column| column.id == *id),
+        current_column: now.and_then(|table| table.column(*id)),
     };
     let candidates: Vec<_> = ids.iter().map(candidate).collect();
     let (mut rest, mut unused) = (&candidates[..], ids.last().copied().unwrap_or(0));
@@ -105,8 +106,8 @@ fn column_ids(stored: &CdcTable, relation: &Relation, now: Option<&CatalogTable>
             rest = later;
             // The catalog has every column, so the later candidates must suffice for the rest of the description.
             let is_needed = now.is_some() && later.len() < relation.columns.len() - index;
-            if is_needed || first.is(described, xid, later) {
-                return first.id;
+            if is_needed || first.matches_described_column(described, xid, later) {
+                return first.column_id;
             }
         }
         unused += 1;
@@ -117,7 +118,7 @@ fn column_ids(stored: &CdcTable, relation: &Relation, now: Option<&CatalogTable>
 
 /// Returns the schema of a change in the transaction `xid`. If the catalog shows an alteration that comes after this
 /// change, also returns the ID of its transaction: the stream need not describe the table again after it.
-pub(super) fn schema_at(
+pub(super) fn schema_at_transaction(
     stored: &CdcTable,
     relation: &Relation,
     (now, xid): (Option<&CatalogTable>, u32),
@@ -128,11 +129,11 @@ pub(super) fn schema_at(
     let mut alterations: Vec<_> = dropped.map(|column| column.xid).collect();
     let mut key: Vec<_> = stored.schema.columns.iter().filter(|it| it.is_key).map(|it| it.id).collect();
     if let Some(now) = now
-        && let Some(created) = now.root().key_xid.filter(|_| !relation.has_key)
+        && let Some(created) = now.root_part().key_xid.filter(|_| !relation.has_key)
     {
-        let current = now.columns.iter().filter(|column| now.root().key.contains(&column.name));
+        let current = now.columns.iter().filter(|column| now.root_part().key.contains(&column.name));
         let current: Vec<_> = current.map(|column| column.id).collect();
-        if precedes(created, xid) {
+        if xid_precedes(created, xid) {
             key = current;
         } else if key != current {
             alterations.push(created);
@@ -153,7 +154,7 @@ pub(super) fn schema_at(
     let topic = capture.topic_prefix.as_ref().map(|it| table_topic(it, &namespace, &name));
     let mut schema = CdcSchema { id: relation.id, name, topic, columns };
     exclude_columns(capture, &mut schema, &stored.schema, now);
-    let upcoming = alterations.into_iter().filter(|other| !precedes(*other, xid));
+    let upcoming = alterations.into_iter().filter(|other| !xid_precedes(*other, xid));
     (schema, upcoming.min_by_key(|other| other.wrapping_sub(xid)))
 }
 
@@ -203,7 +204,7 @@ pub(super) async fn schema_record(
     );
     let mut described = Vec::new();
     for (column, row) in visible.iter().zip(sql.query(&query).await?) {
-        let [type_name, has_default, default] = columns(row)?;
+        let [type_name, has_default, default] = into_column_array(row)?;
         let mut text =
             format!(r#"{{"id":{},"name":{},"type":{}"#, column.id, json!(column.name), json!(type_name));
         let before = stored.schema.columns.iter().find(|old| old.id == column.id);

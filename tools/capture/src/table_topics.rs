@@ -30,7 +30,7 @@ pub(super) fn parse_topic_prefix(text: &str) -> Result<String, String> {
 }
 
 /// Percent-encodes the characters that a topic name cannot have, the separator, and the escape character.
-fn escape(identifier: &str) -> String {
+fn escape_for_topic(identifier: &str) -> String {
     let escape_char = |text: String| match check_topic_name(&text).is_ok() && text != "." && text != "%" {
         true => text,
         false => text.bytes().map(|byte| format!("%{byte:02X}")).collect(),
@@ -42,7 +42,11 @@ fn escape(identifier: &str) -> String {
 ///
 /// Different tables get different topics. A name that is too long ends in `%%` and a hash, as no other name does.
 pub(super) fn table_topic(prefix: &str, namespace: &str, name: &str) -> String {
-    let topic = format!("{prefix}.{}.{}", escape(namespace), escape(&name[namespace.len() + 1..]));
+    let topic = format!(
+        "{prefix}.{}.{}",
+        escape_for_topic(namespace),
+        escape_for_topic(&name[namespace.len() + 1..])
+    );
     if topic.len() <= TOPIC_NAME_BYTES_MAX {
         return topic;
     }
@@ -51,7 +55,7 @@ pub(super) fn table_topic(prefix: &str, namespace: &str, name: &str) -> String {
 }
 
 /// Returns the last record for a table's `old` topic, if its `new` schema has another one.
-pub(super) fn renamed_record(old: &CdcSchema, new: &CdcSchema) -> Option<Record> {
+pub(super) fn topic_rename_record(old: &CdcSchema, new: &CdcSchema) -> Option<Record> {
     (old.topic.is_some() && old.topic != new.topic)
         .then(|| table_record("renamed", old, json!({ "to": new.name, "topic": new.topic })))
 }
@@ -78,14 +82,14 @@ pub(super) async fn ensure_topics_are_unused(
     is_recreated: bool,
 ) -> Result<(), CliError> {
     let in_use = |what: String| {
-        Err(CliExitCode::Precondition.because(format!("{what}: pass a different --topic-prefix")))
+        Err(CliExitCode::Precondition.with_message(format!("{what}: pass a different --topic-prefix")))
     };
     if let Some(other) = others.iter().find(|it| it.capture.topic_prefix.as_deref() == Some(prefix)) {
         return in_use(format!("the capture {} already has the prefix {prefix}", other.capture.name));
     }
     for table in catalog.tables.iter().filter(|_| !is_recreated) {
         let topic = table_topic(prefix, &table.namespace, &table.name);
-        if client.topic(&topic).await?.is_some_and(|topic| topic.records() > 0) {
+        if client.topics().get(&topic).await?.is_some_and(|topic| topic.record_count() > 0) {
             return in_use(format!("the topic {topic} already has records"));
         }
     }

@@ -17,16 +17,18 @@ use tokio::time::sleep;
 
 use super::{
     StopReason,
-    catalog::{Catalog, CatalogTable, GivenName, is_visible_in, precedes},
-    column_exclusion::{matches_column, patterns},
+    catalog::{Catalog, CatalogTable, GivenName, is_visible_in_snapshot, xid_precedes},
+    column_exclusion::{matches_column, patterns_with_aliases},
     connection::{Connection, PostgresError},
     database_log_divergence,
     database_setup::{CaptureConfig, SetupIssue, quote_identifier, setup_issue},
     default_slot_name,
     log_writer::CaptureWriter,
     pgoutput::Relation,
-    table_schema::{current_schema, has_ambiguous_column, schema_at, schema_record, table_record},
-    table_topics::renamed_record,
+    table_schema::{
+        current_schema, has_ambiguous_column, schema_at_transaction, schema_record, table_record,
+    },
+    table_topics::topic_rename_record,
 };
 
 /// How often and how long to wait for a transaction of the stream to become visible to queries. It normally is at once.
@@ -62,18 +64,18 @@ enum DescriptionState {
 struct Observation {
     catalog: Catalog,
     /// The tables that leave the capture, with the reason.
-    removed: Vec<(u32, &'static str)>,
+    removed_tables: Vec<(u32, &'static str)>,
     /// The tables that the stream has described since. The stream's schema may be the newer one.
-    described_since: BTreeSet<u32>,
+    tables_described_since: BTreeSet<u32>,
 }
 
 /// Tracks the tables of a capture while it reads the stream.
 pub(super) struct TableTracker<'a> {
     config: &'a CaptureConfig,
-    names: Vec<GivenName>,
+    command_line_names: Vec<GivenName>,
     descriptions: HashMap<u32, Description>,
     /// The oldest observation that the stream has not reached.
-    observation: Option<Observation>,
+    pending_observation: Option<Observation>,
 }
 
 /// Stores the published tables that the command line names, and that the capture does not have yet.
@@ -82,8 +84,8 @@ pub(super) async fn add_tables(
     catalog: &Catalog,
     writer: &mut CaptureWriter<'_>,
 ) -> Result<(), CliError> {
-    for now in catalog.named_tables().filter(|table| !table.published_by.is_empty()) {
-        let given_name = catalog.given_name(now.id).unwrap_or_default().to_owned();
+    for now in catalog.command_line_tables().filter(|table| !table.published_by.is_empty()) {
+        let given_name = catalog.command_line_name(now.id).unwrap_or_default().to_owned();
         let publication_fingerprint = Some(now.publication_fingerprint());
         if let Some(stored) = writer.tables().get(&now.id) {
             let publication_fingerprint = stored.publication_fingerprint.clone().or(publication_fingerprint);
@@ -98,15 +100,15 @@ pub(super) async fn add_tables(
             is_replacement,
             since: position.map_or(0, |position| position.end),
             publication_fingerprint,
-            files: now.files(),
-            attachments: now.attachments(),
+            files: now.file_nodes_by_part(),
+            attachments: now.attach_xids_by_part(),
             columns_fingerprint: now.columns_fingerprint(),
             ..CdcTable::default()
         };
         writer.store_table(table).await?;
         writer.capture.removed_outboxes.retain(|id| *id != now.id);
         // The rows of a replacement may be copies of rows that the log already has.
-        if config.backfill && !is_replacement {
+        if config.backfills_outbox && !is_replacement {
             writer.capture.waiting_outboxes.push(now.id);
         }
     }
@@ -119,7 +121,7 @@ pub(super) fn removal_reason(catalog: &Catalog, table: &CdcTable) -> Option<&'st
     let (id, name) = (table.schema.id, catalog.names.iter().find(|name| name.given == table.given_name));
     match name {
         _ if catalog.table(id).is_none() => Some("dropped"),
-        _ if catalog.given_name(id).is_some() => None,
+        _ if catalog.command_line_name(id).is_some() => None,
         None => Some("deselected"),
         Some(name) => name.table.map(|_| "replaced"),
     }
@@ -128,7 +130,7 @@ pub(super) fn removal_reason(catalog: &Catalog, table: &CdcTable) -> Option<&'st
 /// Returns an issue for each name on the command line that a migration has made ineffective.
 fn stale_name_issues(catalog: &Catalog, writer: &CaptureWriter<'_>) -> Vec<SetupIssue> {
     let renamed = writer.tables().values().filter(|table| removal_reason(catalog, table).is_none());
-    let renamed = renamed.filter(|table| catalog.given_name(table.schema.id).is_none()).filter_map(|table| {
+    let renamed = renamed.filter(|table| catalog.command_line_name(table.schema.id).is_none()).filter_map(|table| {
         Some(format!(
             "the table {} is now {}. Restart the capture with the new name, so that it notices a replacement",
             table.given_name,
@@ -141,7 +143,7 @@ fn stale_name_issues(catalog: &Catalog, writer: &CaptureWriter<'_>) -> Vec<Setup
             table.columns.iter().any(|column| matches_column(pattern, &table.name, &column.name))
         };
         stored.any(|column| column.excluded_by.as_ref() == Some(argument))
-            || patterns(&writer.capture, argument)
+            || patterns_with_aliases(&writer.capture, argument)
                 .any(|it| catalog.tables.iter().any(|table| matches(it, table)))
     };
     let unused = writer.capture.excluded_columns.iter().filter(|argument| !is_in_use(argument)).map(|argument| {
@@ -160,7 +162,7 @@ async fn alter_publication(sql: &mut Connection, statement: &str) -> Result<bool
     Ok(true)
 }
 
-fn removal(table: &CdcTable, reason: &str) -> TableUpdate {
+fn removal_update(table: &CdcTable, reason: &str) -> TableUpdate {
     print_progress(&format!("no longer capturing {}: it was {reason}", table.schema.name));
     let record =
         table.is_announced.then(|| table_record("removed", &table.schema, json!({ "reason": reason })));
@@ -173,10 +175,10 @@ fn gap_record(schema: &CdcSchema, reason: &str) -> Record {
 }
 
 /// Returns why rows of a table may have changed without a trace in the stream.
-fn unreported_change(stored: &CdcTable, now: &CatalogTable) -> Option<&'static str> {
+fn unstreamed_change_reason(stored: &CdcTable, now: &CatalogTable) -> Option<&'static str> {
     let is_new = |id| !stored.files.contains_key(id);
     let is_gone = |id: &u32| now.parts.iter().all(|part| part.id != *id);
-    let is_rewritten = now.has_new_file(&stored.files);
+    let is_rewritten = now.has_rewritten_part(&stored.files);
     // The stream omits the TRUNCATE of a single partition, and the changes of a part while it is unlogged.
     let may_hide_changes = now.is_partitioned || !now.is_listed;
     if stored.files.is_empty() {
@@ -187,7 +189,10 @@ fn unreported_change(stored: &CdcTable, now: &CatalogTable) -> Option<&'static s
         Some("the table or a partition has a new file, as after a TRUNCATE of one partition or SET UNLOGGED")
     } else if stored.files.keys().chain(&stored.new_partitions).any(is_gone) {
         Some("a partition was detached or dropped, with any rows that it had")
-    } else if now.attachments().iter().any(|(id, xid)| stored.attachments.get(id).is_some_and(|it| it != xid))
+    } else if now
+        .attach_xids_by_part()
+        .iter()
+        .any(|(id, xid)| stored.attachments.get(id).is_some_and(|it| it != xid))
     {
         Some("a partition was detached and attached again, and may have changed in between")
     } else {
@@ -198,10 +203,15 @@ fn unreported_change(stored: &CdcTable, now: &CatalogTable) -> Option<&'static s
 
 impl<'a> TableTracker<'a> {
     pub(super) fn new(config: &'a CaptureConfig) -> Self {
-        Self { config, names: Vec::new(), descriptions: HashMap::new(), observation: None }
+        Self {
+            config,
+            command_line_names: Vec::new(),
+            descriptions: HashMap::new(),
+            pending_observation: None,
+        }
     }
 
-    pub(super) fn describe(&mut self, relation: Relation) {
+    pub(super) fn store_description(&mut self, relation: Relation) {
         self.descriptions.insert(relation.id, Description { relation, state: DescriptionState::New });
     }
 
@@ -210,9 +220,9 @@ impl<'a> TableTracker<'a> {
     }
 
     /// Returns the name on the command line that a table of the stream has.
-    fn given_name(&self, id: u32) -> Option<&String> {
+    fn command_line_name(&self, id: u32) -> Option<&String> {
         let qualified = self.relation(id)?.qualified_name();
-        self.names.iter().find(|name| name.qualified == qualified).map(|name| &name.given)
+        self.command_line_names.iter().find(|name| name.qualified == qualified).map(|name| &name.given)
     }
 
     /// Returns whether a change of the table `id` that commits at the LSN `commit` belongs in the log. A publication of
@@ -220,7 +230,7 @@ impl<'a> TableTracker<'a> {
     pub(super) fn is_captured(&self, writer: &CaptureWriter<'_>, id: u32, commit: u64) -> bool {
         match writer.tables().get(&id) {
             Some(table) => commit >= table.since && !writer.capture.waiting_outboxes.contains(&id),
-            None => self.given_name(id).is_some(),
+            None => self.command_line_name(id).is_some(),
         }
     }
 
@@ -228,7 +238,7 @@ impl<'a> TableTracker<'a> {
     pub(super) fn has_new_description(&self, id: u32, xid: u32) -> bool {
         self.descriptions.get(&id).is_some_and(|description| match description.state {
             DescriptionState::New => true,
-            DescriptionState::AppliedThrough(last) => precedes(last, xid),
+            DescriptionState::AppliedThrough(last) => xid_precedes(last, xid),
             DescriptionState::Applied => false,
         })
     }
@@ -241,43 +251,46 @@ impl<'a> TableTracker<'a> {
         writer: &CaptureWriter<'_>,
         (id, partition, xid): (u32, Option<u32>, u32),
     ) -> Result<Vec<TableUpdate>, CliError> {
-        let mut catalog = Catalog::read_one(sql, self.config, id).await?;
+        let mut catalog = Catalog::read_for_table(sql, self.config, id).await?;
         for _ in 0..VISIBILITY_CHECKS_MAX {
-            if is_visible_in(&catalog.snapshot, xid) {
+            if is_visible_in_snapshot(&catalog.snapshot, xid) {
                 break;
             }
             sleep(VISIBILITY_INTERVAL).await;
-            catalog = Catalog::read_one(sql, self.config, id).await?;
+            catalog = Catalog::read_for_table(sql, self.config, id).await?;
         }
         let mut stored = writer.tables().get(&id).cloned().unwrap_or_else(|| CdcTable {
-            given_name: self.given_name(id).cloned().unwrap_or_default(),
+            given_name: self.command_line_name(id).cloned().unwrap_or_default(),
             is_replacement: true,
             ..CdcTable::default()
         });
         let description = self.descriptions.get_mut(&id).expect("the table has a new description");
         let now = catalog.table(id);
-        let (schema, upcoming) = schema_at(&stored, &description.relation, (now, xid), &writer.capture);
+        let (schema, upcoming) =
+            schema_at_transaction(&stored, &description.relation, (now, xid), &writer.capture);
         stored.new_partitions.extend(partition.filter(|id| !stored.files.contains_key(id)));
         description.state = upcoming.map_or(DescriptionState::Applied, DescriptionState::AppliedThrough);
-        self.observation.iter_mut().for_each(|observation| observation.described_since.extend([id]));
+        self.pending_observation
+            .iter_mut()
+            .for_each(|observation| observation.tables_described_since.extend([id]));
         // A reader must learn that the previous table with this name is gone, before it gets rows of this one.
         let previous = writer.tables().values().filter(|other| {
             (other.is_announced && !stored.is_announced)
                 && (&other.given_name, &other.schema.name) == (&stored.given_name, &schema.name)
         });
-        let mut updates: Vec<_> = previous.map(|other| removal(other, "replaced")).collect();
+        let mut updates: Vec<_> = previous.map(|other| removal_update(other, "replaced")).collect();
         let is_ambiguous = self.config.captures_all_changes()
             && now.is_some_and(|now| has_ambiguous_column(&stored.schema, &schema, now, xid));
         let reason = "one transaction has changed rows and replaced a column, so values may be those of the old column";
         let gap = is_ambiguous.then(|| gap_record(&schema, reason));
-        let mut update = self.announce(sql, stored, schema, now).await?;
+        let mut update = self.build_schema_update(sql, stored, schema, now).await?;
         update.records.extend(gap);
         updates.push(update);
         Ok(updates)
     }
 
     /// Returns the update that gives a table the schema `schema`.
-    async fn announce(
+    async fn build_schema_update(
         &self,
         sql: &mut Connection,
         stored: CdcTable,
@@ -289,7 +302,7 @@ impl<'a> TableTracker<'a> {
             // The workers of an outbox expect events, so they only get a record if the format of the events changes.
             _ => stored.is_announced && stored.schema != schema && self.config.mapping.value.is_none(),
         };
-        let mut records = Vec::from_iter(renamed_record(&stored.schema, &schema));
+        let mut records = Vec::from_iter(topic_rename_record(&stored.schema, &schema));
         if needs_record {
             records.push(schema_record(sql, &schema, &stored, now).await?);
         }
@@ -307,7 +320,7 @@ impl<'a> TableTracker<'a> {
 
     /// Reads the catalog. Returns a gap if the publication may have omitted changes. Otherwise publishes and stores the
     /// tables that have appeared, stores the unmet prerequisites as warnings, and returns the WAL's end LSN.
-    pub(super) async fn observe(
+    pub(super) async fn observe_catalog(
         &mut self,
         sql: &mut Connection,
         writer: &mut CaptureWriter<'_>,
@@ -317,11 +330,11 @@ impl<'a> TableTracker<'a> {
         database_log_divergence::check_publication(&catalog, &config.publication, writer)?;
         let mut has_published = false;
         for table in
-            catalog.named_tables().filter(|it| it.published_by.is_empty() && !stored.contains(&it.id))
+            catalog.command_line_tables().filter(|it| it.published_by.is_empty() && !stored.contains(&it.id))
         {
             // Any second issue means that the table is not ready.
-            if let [SetupIssue { sql: statement, is_auto_fixed: true, .. }] =
-                &config.issues(&catalog, &[table])[..]
+            if let [SetupIssue { fix_sql: statement, is_auto_fixed: true, .. }] =
+                &config.setup_issues(&catalog, &[table])[..]
             {
                 has_published |= alter_publication(sql, statement).await?;
             }
@@ -331,11 +344,11 @@ impl<'a> TableTracker<'a> {
         }
         add_tables(config, &catalog, writer).await?;
         let reason = |table: &CdcTable| Some((table.schema.id, removal_reason(&catalog, table)?));
-        let removed: Vec<_> = writer.tables().values().filter_map(reason).collect();
+        let removed_tables: Vec<_> = writer.tables().values().filter_map(reason).collect();
 
         let kept: Vec<_> =
-            catalog.tables.iter().filter(|it| removed.iter().all(|(id, _)| *id != it.id)).collect();
-        let issues = [config.issues(&catalog, &kept), stale_name_issues(&catalog, writer)].concat();
+            catalog.tables.iter().filter(|it| removed_tables.iter().all(|(id, _)| *id != it.id)).collect();
+        let issues = [config.setup_issues(&catalog, &kept), stale_name_issues(&catalog, writer)].concat();
         let shorten = |issue: &SetupIssue| issue.to_string().chars().take(WARNING_CHARS_MAX).collect();
         let warnings: Vec<String> = issues.iter().take(WARNINGS_MAX).map(shorten).collect();
         for warning in warnings.iter().filter(|warning| !writer.capture.warnings.contains(warning)) {
@@ -344,27 +357,35 @@ impl<'a> TableTracker<'a> {
         writer.capture.warnings = warnings;
 
         let wal_end = catalog.wal_end;
-        self.names.clone_from(&catalog.names);
-        self.observation.get_or_insert(Observation { catalog, removed, described_since: BTreeSet::new() });
+        self.command_line_names.clone_from(&catalog.names);
+        self.pending_observation.get_or_insert(Observation {
+            catalog,
+            removed_tables,
+            tables_described_since: BTreeSet::new(),
+        });
         Ok(wal_end)
     }
 
     /// Returns whether an observation is due, now that the stream has delivered all commits before the LSN `reached`.
     pub(super) fn has_observation_before(&self, reached: u64) -> bool {
-        self.observation.as_ref().is_some_and(|observation| observation.catalog.wal_end <= reached)
+        self.pending_observation.as_ref().is_some_and(|observation| observation.catalog.wal_end <= reached)
     }
 
     /// Applies the observation that is due. No transaction may be open.
-    pub(super) async fn apply_observation(
+    pub(super) async fn apply_catalog_observation(
         &mut self,
         sql: &mut Connection,
         writer: &mut CaptureWriter<'_>,
     ) -> Result<(), CliError> {
-        let Some(Observation { catalog, removed, described_since }) = self.observation.take() else {
+        let Some(Observation { catalog, removed_tables, tables_described_since }) =
+            self.pending_observation.take()
+        else {
             return Ok(());
         };
-        for (id, reason) in removed {
-            let Some(update) = writer.tables().get(&id).map(|table| removal(table, reason)) else { continue };
+        for (id, reason) in removed_tables {
+            let Some(update) = writer.tables().get(&id).map(|table| removal_update(table, reason)) else {
+                continue;
+            };
             writer.update_table(update, "end").await?;
             if reason == "deselected" && !self.config.captures_all_changes() {
                 writer.capture.removed_outboxes.push(id);
@@ -372,13 +393,13 @@ impl<'a> TableTracker<'a> {
             self.descriptions.entry(id).and_modify(|description| description.state = DescriptionState::New);
             if let Some(table) = catalog.table(id).filter(|table| !table.published_by.is_empty()) {
                 writer.flush().await?;
-                self.unpublish(sql, &writer.capture.name, table).await?;
+                self.remove_from_publication(sql, &writer.capture.name, table).await?;
             }
         }
         for now in &catalog.tables {
             let Some(stored) = writer.tables().get(&now.id).cloned() else { continue };
-            let gap = unreported_change(&stored, now).filter(|_| self.config.captures_all_changes());
-            let schema = match described_since.contains(&now.id) {
+            let gap = unstreamed_change_reason(&stored, now).filter(|_| self.config.captures_all_changes());
+            let schema = match tables_described_since.contains(&now.id) {
                 true => stored.schema.clone(),
                 false => current_schema(&catalog, now, &stored.schema, &writer.capture),
             };
@@ -388,14 +409,14 @@ impl<'a> TableTracker<'a> {
                 self.descriptions.entry(now.id).and_modify(|it| it.state = DescriptionState::New);
             }
             let stored = CdcTable {
-                files: now.files(),
-                attachments: now.attachments(),
+                files: now.file_nodes_by_part(),
+                attachments: now.attach_xids_by_part(),
                 columns_fingerprint: now.columns_fingerprint(),
                 new_partitions: BTreeSet::new(),
                 is_truncated: false,
                 ..stored
             };
-            let mut update = self.announce(sql, stored, schema.clone(), Some(now)).await?;
+            let mut update = self.build_schema_update(sql, stored, schema.clone(), Some(now)).await?;
             update.records.extend(gap.map(|reason| gap_record(&schema, reason)));
             writer.update_table(update, "end").await?;
         }
@@ -403,7 +424,7 @@ impl<'a> TableTracker<'a> {
     }
 
     /// Removes a table from the capture's own publication, so that it no longer needs a replica identity.
-    async fn unpublish(
+    async fn remove_from_publication(
         &self,
         sql: &mut Connection,
         capture: &str,

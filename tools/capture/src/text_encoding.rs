@@ -18,7 +18,7 @@ pub(super) fn is_conversion_error(error: &PostgresError) -> bool {
 }
 
 /// Returns the text in UTF-8, or `None` if it cannot be converted.
-async fn convert(sql: &mut Connection, text: &Bytes) -> Result<Option<Bytes>, PostgresError> {
+async fn convert_to_utf8(sql: &mut Connection, text: &Bytes) -> Result<Option<Bytes>, PostgresError> {
     if text.is_ascii() {
         return Ok(Some(text.clone()));
     }
@@ -34,12 +34,12 @@ pub(super) async fn convert_values(
     sql: &mut Connection,
     values: impl Iterator<Item = &mut ColumnValue>,
 ) -> Result<(), PostgresError> {
-    if !sql.converts_text() {
+    if !sql.needs_utf8_conversion() {
         return Ok(());
     }
     for value in values {
         if let ColumnValue::Text(text) | ColumnValue::Invalid(text) = value {
-            *value = convert(sql, text)
+            *value = convert_to_utf8(sql, text)
                 .await?
                 .map_or_else(|| ColumnValue::Invalid(text.clone()), ColumnValue::Text);
         }
@@ -54,7 +54,7 @@ pub(super) async fn convert_names(
 ) -> Result<(), PostgresError> {
     let columns = relation.columns.iter_mut().map(|column| &mut column.name);
     for name in columns.chain([&mut relation.namespace, &mut relation.name]) {
-        if let Some(converted) = convert(sql, name).await? {
+        if let Some(converted) = convert_to_utf8(sql, name).await? {
             *name = converted;
         }
     }

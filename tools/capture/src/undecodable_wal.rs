@@ -32,13 +32,13 @@ async fn is_decodable(
     stream.query(&config.start_replication_sql(from, false)).await?;
     loop {
         match stream.try_recv_copy_data().map(|message| message.map(StreamMessage::parse)) {
-            Ok(None) => stream.fill().await?,
+            Ok(None) => stream.fill_receive_buffer().await?,
             Ok(Some(Some(StreamMessage::Commit { .. }))) => return Ok(true),
             Ok(Some(Some(StreamMessage::Keepalive { end: reached, .. }))) if reached >= end => {
                 return Ok(true);
             }
             Ok(Some(Some(StreamMessage::Keepalive { .. }))) => {
-                stream.send_copy_data(&pgoutput::status_update(0, 0, false)).await?;
+                stream.send_copy_data(&pgoutput::encode_status_update(0, 0, false)).await?;
             }
             Ok(Some(_)) => {}
             Err(error) if is_missing_publication(&error) => return Ok(false),
@@ -49,7 +49,7 @@ async fn is_decodable(
 
 /// Advances the slot past the transactions that cannot be decoded, if the first one after the LSN `from` is one of
 /// them. The publication must exist.
-pub(super) async fn skip(
+pub(super) async fn skip_undecodable_transactions(
     (database, app_name): (&SourceDatabase, &str),
     sql: &mut Connection,
     config: &CaptureConfig,

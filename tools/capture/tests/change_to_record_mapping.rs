@@ -15,9 +15,9 @@ fn existing_outbox_rows_come_first_and_have_the_same_format() {
                   ALTER DATABASE postgres SET DateStyle = German; ALTER DATABASE postgres SET TimeZone = \
 'Asia/Tokyo';";
     let Some(shop) = CaptureEnv::open(&[tables, &row(2), &row(1)].concat()) else { return };
-    let mut running = shop.run(&["--outbox", "\"Events\""]);
+    let mut running = shop.start_capture(&["--outbox", "\"Events\""]);
     running.wait_for_output("appended the existing outbox rows: 2 rows");
-    shop.sql(&format!(
+    shop.run_sql(&format!(
         "BEGIN; {} ROLLBACK; BEGIN; {} DELETE FROM \"Events\"; COMMIT; {}",
         row(3),
         row(4),
@@ -26,7 +26,7 @@ fn existing_outbox_rows_come_first_and_have_the_same_format() {
     let rest = r#""b":true,"f":"NaN","n":1.50,"j":{"a": 1},"t":"2026-01-02 02:04:00+00","y":"\\xff","i":"10.0.0.1","c":"ä \" ","z":null}"#;
     let expected = [1, 2, 4, 5].map(|id| format!("i public.Events/{id} {{\"id\":{id},{rest}"));
     shop.assert_records(&expected.each_ref().map(String::as_str));
-    let [first, .., last] = &shop.records(4)[..] else { panic!() };
+    let [first, .., last] = &shop.wait_for_records(4)[..] else { panic!() };
     assert_eq!([header(first, "at"), header(last, "table")], ["0/0/1", "public.Events"]);
     assert!((shop.client.wall_clock_ms() - last.timestamp).abs() < 600_000, "the time is that of the commit");
 }
@@ -38,24 +38,24 @@ fn existing_slot_and_publication_are_used_and_each_row_appears_once() {
     let Some(mut shop) = CaptureEnv::open(tables) else { return };
     shop.role = "app";
     let args = ["--outbox", "events", "--key", "topic", "--value", "payload"];
-    shop.spawn(&args).assert_stops_with("An administrator can run: ALTER ROLE app REPLICATION;");
-    let check = shop.capture(&["check", "shop"]).args(args).output().unwrap();
+    shop.spawn_capture(&args).assert_stops_with("An administrator can run: ALTER ROLE app REPLICATION;");
+    let check = shop.capture_command(&["check", "shop"]).args(args).output().unwrap();
     assert_eq!(check.status.code(), Some(3), "{}", combined_output(&check));
-    shop.sql(str::from_utf8(&check.stdout).unwrap());
-    assert!(ok(shop.capture(&["check", "shop"]).args(args)).contains("is ready for"));
+    shop.run_sql(str::from_utf8(&check.stdout).unwrap());
+    assert!(ok(shop.capture_command(&["check", "shop"]).args(args)).contains("is ready for"));
 
     // Without a primary key, identical rows exist from both before and after the slot's creation.
-    shop.sql(
+    shop.run_sql(
         "SELECT pg_create_logical_replication_slot('theirs', 'pgoutput');
          INSERT INTO events VALUES ('b', 'gone'); DELETE FROM events WHERE topic = 'b';
          BEGIN; SAVEPOINT inner_one; INSERT INTO events VALUES ('a', 'old'), ('c', 'new'); COMMIT",
     );
-    let running = shop.run(&[&args[..], &["--slot", "theirs"]].concat());
-    shop.sql("INSERT INTO events VALUES ('a', 'old'), (NULL, NULL)");
+    let running = shop.start_capture(&[&args[..], &["--slot", "theirs"]].concat());
+    shop.run_sql("INSERT INTO events VALUES ('a', 'old'), (NULL, NULL)");
     shop.assert_records(&["i a old", "i b gone", "i a old", "i c new", "i a old", "i - -"]);
     running.terminate();
     assert!(
-        combined_output(&shop.capture(&["delete", "shop"]).output().unwrap())
+        combined_output(&shop.capture_command(&["delete", "shop"]).output().unwrap())
             .contains("An administrator can run: DROP PUBLICATION")
     );
 }
@@ -63,8 +63,8 @@ fn existing_slot_and_publication_are_used_and_each_row_appears_once() {
 #[test]
 fn only_committed_transactional_messages_are_captured() {
     let Some(shop) = CaptureEnv::open("") else { return };
-    let mut running = shop.run(&["--messages", "--prefix", "order"]);
-    shop.sql(
+    let mut running = shop.start_capture(&["--messages", "--prefix", "order"]);
+    shop.run_sql(
         "BEGIN; SELECT pg_logical_emit_message(true, 'orders', 'rolled back'); ROLLBACK;
          SELECT pg_logical_emit_message(false, 'orders', 'outside'), pg_logical_emit_message(true, 'heartbeat', '');
          SELECT pg_logical_emit_message(true, 'orders', 'one'), pg_logical_emit_message(true, 'order-paid', 'two')",
@@ -83,14 +83,14 @@ STORAGE EXTERNAL;
                   INSERT INTO notes VALUES (1, repeat('x', 9000))";
     let Some(shop) = CaptureEnv::open(tables) else { return };
     let args = ["--table", "orders", "--table", "notes"];
-    shop.run(&args).terminate();
-    shop.sql(
+    shop.start_capture(&args).terminate();
+    shop.run_sql(
         "INSERT INTO orders VALUES (1, 's', 'a'); UPDATE orders SET id = 2; UPDATE orders SET region = 'n/w';
          ALTER TABLE orders RENAME note TO memo; UPDATE orders SET memo = 'b'; DELETE FROM orders;
          UPDATE notes SET n = 1; ALTER TABLE notes REPLICA IDENTITY FULL; UPDATE notes SET n = 2;
          ALTER TABLE notes RENAME id TO number; TRUNCATE notes",
     );
-    let _running = shop.run(&args);
+    let _running = shop.start_capture(&args);
     shop.assert_records(&[
         r#"i public.orders/1/s {"id":1,"region":"s","note":"a"}"#,
         "d public.orders/1/s -",
@@ -105,7 +105,7 @@ STORAGE EXTERNAL;
         // A new file and an altered column look like a rewrite.
         "gap public.notes",
     ]);
-    assert_eq!(header(&shop.records(10)[7], "unchanged"), "long");
+    assert_eq!(header(&shop.wait_for_records(10)[7], "unchanged"), "long");
 }
 
 #[test]
@@ -115,13 +115,13 @@ fn records_identify_their_row_and_the_end_of_their_transaction() {
                   CREATE TABLE links (customer text); CREATE TABLE ignored (id int);
                   ALTER TABLE orders REPLICA IDENTITY FULL; ALTER TABLE links REPLICA IDENTITY FULL";
     let Some(shop) = CaptureEnv::open(tables) else { return };
-    let _running = shop.run(&["--table", "orders", "--table", "links", "--key", "customer"]);
-    shop.sql(
+    let _running = shop.start_capture(&["--table", "orders", "--table", "links", "--key", "customer"]);
+    shop.run_sql(
         "BEGIN; INSERT INTO orders VALUES (1, 'a', 5); UPDATE orders SET id = 2; INSERT INTO ignored VALUES (1); COMMIT;
          UPDATE orders SET customer = NULL; DELETE FROM orders; INSERT INTO links VALUES ('b')",
     );
     let headers = |record| ["op", "txn", "pk", "moved", "old"].map(|name| header(record, name)).join(" ");
-    let records = shop.records(6);
+    let records = shop.wait_for_records(6);
     let expected = [
         r#"i more {"id":1}  "#,
         r#"u end {"id":2}  {"id":1,"customer":"a","total":5}"#,
@@ -150,33 +150,33 @@ fn table_is_rejected_before_its_publication_could_break_the_application() {
         ("--outbox orders --value body", "have no column body, only id, note"),
         ("--outbox Missing", "the database has no table Missing"),
     ] {
-        shop.spawn(&args.split(' ').collect::<Vec<_>>()).assert_stops_with(message);
+        shop.spawn_capture(&args.split(' ').collect::<Vec<_>>()).assert_stops_with(message);
     }
     assert_eq!(
-        shop.sql("SELECT slot_name FROM pg_replication_slots UNION SELECT pubname FROM pg_publication"),
+        shop.run_sql("SELECT slot_name FROM pg_replication_slots UNION SELECT pubname FROM pg_publication"),
         ""
     );
-    assert_eq!(ok(&mut shop.capture(&["list", "-o", "json"])), "");
+    assert_eq!(ok(&mut shop.capture_command(&["list", "-o", "json"])), "");
 }
 
 #[test]
 fn unmappable_change_stops_the_capture_mid_transaction() {
     let Some(shop) = CaptureEnv::open(ORDERS) else { return };
-    let running = shop.run(&["--outbox", "orders", "--value", "note"]);
-    shop.sql(
+    let running = shop.start_capture(&["--outbox", "orders", "--value", "note"]);
+    shop.run_sql(
         "INSERT INTO orders VALUES (1, repeat('a', 940000)), (2, repeat('b', 940000)), (3, repeat('c', 2000000)), \
          (4, 'd');
          ALTER TABLE orders RENAME note TO memo; INSERT INTO orders VALUES (5, 'e')",
     );
     running.assert_stops_with("with the key public.orders/3, does not fit into the log");
-    assert!(shop.records(1).iter().all(|record| header(record, "txn") == "more"));
-    shop.spawn(&["--outbox", "orders", "--value", "note", "--skip-unfit"])
+    assert!(shop.wait_for_records(1).iter().all(|record| header(record, "txn") == "more"));
+    shop.spawn_capture(&["--outbox", "orders", "--value", "note", "--skip-unfit"])
         .assert_stops_with("public.orders has no column note");
-    assert_eq!(value(&shop.records(4)[2])["row"], serde_json::json!({ "id": 3 }));
-    shop.sql("ALTER TABLE orders RENAME TO sales");
-    shop.spawn(&["--outbox", "sales"])
+    assert_eq!(value(&shop.wait_for_records(4)[2])["row"], serde_json::json!({ "id": 3 }));
+    shop.run_sql("ALTER TABLE orders RENAME TO sales");
+    shop.spawn_capture(&["--outbox", "sales"])
         .assert_stops_with("the capture has so far run with `--outbox orders --value note`");
-    let _running = shop.run(&["--outbox", "sales", "--value", "memo", "--change-columns"]);
+    let _running = shop.start_capture(&["--outbox", "sales", "--value", "memo", "--change-columns"]);
     shop.assert_records(&[
         "i public.orders/1 aaa",
         "i public.orders/2 bbb",
@@ -194,10 +194,10 @@ fn outbox_rewritten_during_startup_keeps_its_rows() {
     // PostgreSQL 18 locks each table before it lists a publication. So start the transaction that rewrites the table
     // while the capture is waiting for an older transaction.
     let (older, waits) = (shop.hold_transaction("SELECT pg_current_xact_id()"), "SELECT pg_snapshot_xmin%");
-    let _running = shop.spawn(&["--outbox", "orders"]);
+    let _running = shop.spawn_capture(&["--outbox", "orders"]);
     let wait_for_activity = |what: &str| {
         let query = format!("SELECT count(*) > 0 FROM pg_stat_activity WHERE {what}");
-        wait_for(what, || (shop.sql(&query) == "t").then_some(()));
+        wait_for(what, || (shop.run_sql(&query) == "t").then_some(()));
     };
     wait_for_activity(&format!("query LIKE '{waits}'"));
     let rewriting = shop.hold_transaction("ALTER TABLE orders ALTER id TYPE bigint");
@@ -211,9 +211,9 @@ fn outbox_rewritten_during_startup_keeps_its_rows() {
 fn lock_on_another_table_does_not_block_the_capture() {
     let setup = "CREATE TABLE other (); CREATE PUBLICATION sequor_shop FOR ALL TABLES";
     let Some(shop) = CaptureEnv::open(&[ORDERS, setup].concat()) else { return };
-    shop.run(&["--table", "orders"]).terminate();
+    shop.start_capture(&["--table", "orders"]).terminate();
     let _locking = shop.hold_transaction("LOCK other");
-    let _running = shop.run(&["--table", "orders"]);
-    shop.sql("INSERT INTO orders VALUES (1)");
+    let _running = shop.start_capture(&["--table", "orders"]);
+    shop.run_sql("INSERT INTO orders VALUES (1)");
     shop.assert_records(&["i public.orders/1"]);
 }

@@ -13,52 +13,52 @@ const NOISE: &str = "CREATE TABLE noise AS SELECT generate_series(1, 20000);";
 impl CaptureEnv {
     /// Runs a capture while `sql` executes, until the log has `count` records.
     fn capture_sql(&self, sql: &str, count: usize) {
-        let running = self.run(&TABLE);
-        self.sql(sql);
-        self.records(count);
+        let running = self.start_capture(&TABLE);
+        self.run_sql(sql);
+        self.wait_for_records(count);
         running.terminate();
     }
 
     /// Creates an environment with a copy of the server's data directory. In the copy, order 1 is in the table, but the
     /// slot has not consumed it.
-    fn with_copy() -> Option<Self> {
+    fn with_data_dir_copy() -> Option<Self> {
         let mut shop = Self::open(ORDERS)?;
-        shop.run(&TABLE).terminate();
-        shop.sql("INSERT INTO orders VALUES (1)");
-        shop.stop(Signal::QUIT);
-        shop.shell("cp -a data copy");
-        shop.start();
+        shop.start_capture(&TABLE).terminate();
+        shop.run_sql("INSERT INTO orders VALUES (1)");
+        shop.stop_postgres(Signal::QUIT);
+        shop.run_shell("cp -a data copy");
+        shop.start_postgres();
         Some(shop)
     }
 
-    pub(super) fn restore_copy(&mut self, as_standby: bool) {
-        self.stop(Signal::QUIT);
-        self.shell(&format!("rm -r data; mv copy data; ! {as_standby} || touch data/standby.signal"));
-        self.start();
+    pub(super) fn restore_data_dir_copy(&mut self, as_standby: bool) {
+        self.stop_postgres(Signal::QUIT);
+        self.run_shell(&format!("rm -r data; mv copy data; ! {as_standby} || touch data/standby.signal"));
+        self.start_postgres();
     }
 }
 
 #[test]
 fn restored_disk_is_detected_immediately() {
-    let Some(mut shop) = CaptureEnv::with_copy() else { return };
+    let Some(mut shop) = CaptureEnv::with_data_dir_copy() else { return };
     shop.capture_sql(&format!("{NOISE} INSERT INTO orders VALUES (2)"), 2);
-    shop.restore_copy(false);
-    shop.spawn(&TABLE).assert_stops_with("the database's history has diverged: its WAL ends at");
-    shop.sql(&format!("INSERT INTO orders VALUES (3); {NOISE} INSERT INTO noise SELECT * FROM noise"));
-    shop.spawn(&TABLE).assert_stops_with("its WAL ends at");
-    let _running = shop.run(&ACCEPT);
+    shop.restore_data_dir_copy(false);
+    shop.spawn_capture(&TABLE).assert_stops_with("the database's history has diverged: its WAL ends at");
+    shop.run_sql(&format!("INSERT INTO orders VALUES (3); {NOISE} INSERT INTO noise SELECT * FROM noise"));
+    shop.spawn_capture(&TABLE).assert_stops_with("its WAL ends at");
+    let _running = shop.start_capture(&ACCEPT);
     shop.assert_records(&["i public.orders/1", "i public.orders/2", NEW_HISTORY, "i public.orders/3"]);
 }
 
 #[test]
 fn restored_disk_is_detected_after_its_wal_has_grown_again() {
-    let Some(mut shop) = CaptureEnv::with_copy() else { return };
+    let Some(mut shop) = CaptureEnv::with_data_dir_copy() else { return };
     shop.capture_sql("INSERT INTO orders VALUES (2)", 2);
-    shop.restore_copy(false);
+    shop.restore_data_dir_copy(false);
     // Order 3 reuses the LSN of order 2.
-    shop.sql(&format!("INSERT INTO orders VALUES (3); {NOISE} INSERT INTO orders VALUES (4)"));
-    shop.spawn(&TABLE).assert_stops_with("its WAL has different content at that position");
-    let running = shop.run(&ACCEPT);
+    shop.run_sql(&format!("INSERT INTO orders VALUES (3); {NOISE} INSERT INTO orders VALUES (4)"));
+    shop.spawn_capture(&TABLE).assert_stops_with("its WAL has different content at that position");
+    let running = shop.start_capture(&ACCEPT);
     shop.assert_records(&[
         "i public.orders/1",
         "i public.orders/2",
@@ -67,30 +67,30 @@ fn restored_disk_is_detected_after_its_wal_has_grown_again() {
         "i public.orders/4",
     ]);
     // `--accept-new-history` applied only to the first gap.
-    shop.sql("ALTER PUBLICATION sequor_shop DROP TABLE orders");
+    shop.run_sql("ALTER PUBLICATION sequor_shop DROP TABLE orders");
     running.assert_stops_with("the publication sequor_shop was altered");
 }
 
 #[test]
 fn capture_continues_after_failover_to_an_up_to_date_standby() {
-    let Some(mut shop) = CaptureEnv::with_copy() else { return };
+    let Some(mut shop) = CaptureEnv::with_data_dir_copy() else { return };
     shop.capture_sql(NOISE, 1);
-    shop.restore_copy(true);
-    let mut running = shop.spawn(&TABLE);
+    shop.restore_data_dir_copy(true);
+    let mut running = shop.spawn_capture(&TABLE);
     running.wait_for_output("this server is a standby");
-    shop.sql("SELECT pg_promote(); INSERT INTO orders VALUES (2)");
+    shop.run_sql("SELECT pg_promote(); INSERT INTO orders VALUES (2)");
     shop.assert_records(&["i public.orders/1", "i public.orders/2"]);
     assert_eq!(shop.status().capture.position.unwrap().timeline, 2);
 }
 
 #[test]
 fn failover_to_a_lagging_standby_stops_the_capture() {
-    let Some(mut shop) = CaptureEnv::with_copy() else { return };
+    let Some(mut shop) = CaptureEnv::with_data_dir_copy() else { return };
     shop.capture_sql("INSERT INTO orders VALUES (2)", 2);
-    shop.restore_copy(true);
-    shop.sql("SELECT pg_promote(); INSERT INTO orders VALUES (3)");
-    shop.spawn(&TABLE).assert_stops_with("it switched away from timeline 1 at");
-    let _running = shop.run(&ACCEPT);
+    shop.restore_data_dir_copy(true);
+    shop.run_sql("SELECT pg_promote(); INSERT INTO orders VALUES (3)");
+    shop.spawn_capture(&TABLE).assert_stops_with("it switched away from timeline 1 at");
+    let _running = shop.start_capture(&ACCEPT);
     shop.assert_records(&["i public.orders/1", "i public.orders/2", NEW_HISTORY, "i public.orders/3"]);
 }
 
@@ -109,10 +109,10 @@ fn a_slot_that_lacks_changes_stops_the_capture() {
     let mut expected = vec!["i public.orders/0".to_owned()];
     for (id, (fault, message)) in (1..).zip(faults) {
         wait_for("a free slot", || {
-            (shop.sql("SELECT active FROM pg_replication_slots") == "f").then_some(())
+            (shop.run_sql("SELECT active FROM pg_replication_slots") == "f").then_some(())
         });
-        shop.sql(&format!("INSERT INTO orders VALUES (-{id}); {fault}"));
-        shop.spawn(&TABLE).assert_stops_with(message);
+        shop.run_sql(&format!("INSERT INTO orders VALUES (-{id}); {fault}"));
+        shop.spawn_capture(&TABLE).assert_stops_with(message);
         assert!(
             shop.status()
                 .capture
@@ -121,8 +121,8 @@ fn a_slot_that_lacks_changes_stops_the_capture() {
                 .description
                 .contains("(the last change in the log was committed 20")
         );
-        let running = shop.run(&ACCEPT);
-        shop.sql(&format!("INSERT INTO orders VALUES ({id})"));
+        let running = shop.start_capture(&ACCEPT);
+        shop.run_sql(&format!("INSERT INTO orders VALUES ({id})"));
         expected.extend([NEW_HISTORY.to_owned(), format!("i public.orders/{id}")]);
         shop.assert_records(&expected.iter().map(String::as_str).collect::<Vec<_>>());
         running.terminate();
@@ -132,30 +132,30 @@ fn a_slot_that_lacks_changes_stops_the_capture() {
 #[test]
 fn recreated_publication_costs_only_the_changes_in_between() {
     let Some(shop) = CaptureEnv::open(ORDERS) else { return };
-    shop.run(&TABLE).terminate();
-    shop.sql(
+    shop.start_capture(&TABLE).terminate();
+    shop.run_sql(
         "INSERT INTO orders VALUES (1); DROP PUBLICATION sequor_shop; INSERT INTO orders VALUES (2);
          CREATE PUBLICATION sequor_shop FOR TABLE orders; INSERT INTO orders VALUES (3)",
     );
-    shop.spawn(&TABLE).assert_stops_with("was altered or recreated");
+    shop.spawn_capture(&TABLE).assert_stops_with("was altered or recreated");
     let mut expected = vec![NEW_HISTORY, "i public.orders/1", "i public.orders/3"];
-    if shop.version() < 18 {
-        shop.spawn(&ACCEPT).assert_stops_with("which PostgreSQL cannot decode");
+    if shop.postgres_version() < 18 {
+        shop.spawn_capture(&ACCEPT).assert_stops_with("which PostgreSQL cannot decode");
         expected.insert(2, NEW_HISTORY);
     }
-    let _running = shop.run(&ACCEPT);
+    let _running = shop.start_capture(&ACCEPT);
     shop.assert_records(&expected);
 }
 
 #[test]
 fn replacing_a_table_with_one_of_the_same_name_marks_a_gap() {
     let Some(shop) = CaptureEnv::open(ORDERS) else { return };
-    shop.run(&TABLE).terminate();
-    shop.sql(&format!(
+    shop.start_capture(&TABLE).terminate();
+    shop.run_sql(&format!(
         "BEGIN; INSERT INTO orders VALUES (1); ALTER TABLE orders RENAME TO old; {ORDERS} COMMIT"
     ));
-    let _running = shop.run(&TABLE);
-    shop.sql("INSERT INTO old VALUES (9); INSERT INTO orders VALUES (2)");
+    let _running = shop.start_capture(&TABLE);
+    shop.run_sql("INSERT INTO old VALUES (9); INSERT INTO orders VALUES (2)");
     shop.assert_records(&[
         "i public.orders/1",
         "removed public.orders",
@@ -168,15 +168,18 @@ fn replacing_a_table_with_one_of_the_same_name_marks_a_gap() {
 fn child_table_or_used_slot_stops_the_capture() {
     let Some(shop) = CaptureEnv::open(ORDERS) else { return };
     shop.capture_sql("INSERT INTO orders VALUES (1)", 1);
-    shop.sql("CREATE TABLE heir () INHERITS (orders)");
-    shop.spawn(&TABLE).assert_stops_with("an unlogged partition or an inheriting table");
-    shop.spawn(&ACCEPT).assert_stops_with("other tables inherit from public.orders");
-    shop.sql("DROP TABLE heir");
-    shop.run(&ACCEPT).terminate();
+    shop.run_sql("CREATE TABLE heir () INHERITS (orders)");
+    shop.spawn_capture(&TABLE).assert_stops_with("an unlogged partition or an inheriting table");
+    shop.spawn_capture(&ACCEPT).assert_stops_with("other tables inherit from public.orders");
+    shop.run_sql("DROP TABLE heir");
+    shop.start_capture(&ACCEPT).terminate();
 
     // Deleting only the cluster's state simulates a cluster that was restored from a backup older than the capture.
-    super::ok(&mut shop.capture(&["delete", "shop", "--without-database"]));
-    shop.spawn(&TABLE).assert_stops_with("the slot sequor_shop has been read before");
-    let _running = shop.run(&ACCEPT);
-    assert_eq!(shop.records(3).iter().filter(|it| super::header(it, "op") == "new-history").count(), 2);
+    super::ok(&mut shop.capture_command(&["delete", "shop", "--without-database"]));
+    shop.spawn_capture(&TABLE).assert_stops_with("the slot sequor_shop has been read before");
+    let _running = shop.start_capture(&ACCEPT);
+    assert_eq!(
+        shop.wait_for_records(3).iter().filter(|it| super::header(it, "op") == "new-history").count(),
+        2
+    );
 }

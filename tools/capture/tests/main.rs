@@ -25,7 +25,7 @@ use sequor_capture_state::{CdcState, CdcStatus};
 use sequor_client::{Client, Record};
 use sequor_test_support::{
     combined_output,
-    databases::{NOBODY, find},
+    databases::{NOBODY, find_program},
     ok, postgres_tls, wait_for,
 };
 use tempfile::{NamedTempFile, TempDir};
@@ -39,7 +39,7 @@ struct CaptureEnv {
     runtime: Runtime,
     client: Client,
     cluster: Cluster,
-    programs: PathBuf,
+    postgres_bin_dir: PathBuf,
     server: Option<Child>,
     dir: TempDir,
     /// The role that captures connect as.
@@ -58,7 +58,7 @@ impl CaptureEnv {
     /// Starts the environment and runs the SQL in `tables`. Returns `None` if PostgreSQL is not installed.
     fn open(tables: &str) -> Option<Self> {
         let named = env::var_os("SEQUOR_TEST_POSTGRES").map(PathBuf::from);
-        let programs = named.or_else(|| Some(find("postgres")?.parent()?.to_owned()))?;
+        let postgres_bin_dir = named.or_else(|| Some(find_program("postgres")?.parent()?.to_owned()))?;
         let (runtime, dir) = (Runtime::new().unwrap(), tempfile::tempdir().unwrap());
         let cluster = runtime.block_on(Cluster::start(1)).unwrap();
         let client = runtime.block_on(Client::connect(&cluster.client_config())).unwrap();
@@ -69,13 +69,13 @@ impl CaptureEnv {
             runtime,
             client,
             cluster,
-            programs,
+            postgres_bin_dir,
             server: None,
             dir,
             role: "postgres",
             database: "postgres",
         };
-        let mut initdb = shop.as_owner(&shop.programs.join("initdb"));
+        let mut initdb = shop.command_as_owner(&shop.postgres_bin_dir.join("initdb"));
         ok(initdb.args([
             "-D",
             "data",
@@ -87,13 +87,13 @@ impl CaptureEnv {
             "-E",
             "UTF8",
         ]));
-        shop.shell("echo 'wal_level = logical' >> data/postgresql.conf");
-        shop.start();
-        shop.sql(tables);
+        shop.run_shell("echo 'wal_level = logical' >> data/postgresql.conf");
+        shop.start_postgres();
+        shop.run_sql(tables);
         Some(shop)
     }
 
-    fn as_owner(&self, program: &Path) -> Command {
+    fn command_as_owner(&self, program: &Path) -> Command {
         let mut command = Command::new(program);
         command.current_dir(self.dir.path()).stdin(Stdio::null());
         if geteuid().is_root() {
@@ -103,19 +103,19 @@ impl CaptureEnv {
     }
 
     /// Runs a shell command in the directory that contains the server's `data` directory.
-    fn shell(&self, line: &str) {
-        ok(self.as_owner(Path::new("sh")).args(["-ec", line]));
+    fn run_shell(&self, line: &str) {
+        ok(self.command_as_owner(Path::new("sh")).args(["-ec", line]));
     }
 
-    fn start(&mut self) {
-        let mut server = self.as_owner(&self.programs.join("postgres"));
+    fn start_postgres(&mut self) {
+        let mut server = self.command_as_owner(&self.postgres_bin_dir.join("postgres"));
         server.args(["-D", "data", "--listen_addresses=", "--fsync=off", "-k"]).arg(self.dir.path());
         self.server = Some(server.stderr(Stdio::null()).spawn().unwrap());
-        wait_for("PostgreSQL to accept connections", || self.try_sql("SELECT 1").ok());
+        wait_for("PostgreSQL to accept connections", || self.try_run_sql("SELECT 1").ok());
     }
 
     /// Stops the server. `INT` is a clean shutdown, and `QUIT` simulates a crash.
-    fn stop(&mut self, signal: Signal) {
+    fn stop_postgres(&mut self, signal: Signal) {
         let mut server = self.server.take().unwrap();
         kill_process(Pid::from_child(&server), signal).unwrap();
         wait_for("PostgreSQL to end", || server.try_wait().unwrap());
@@ -126,8 +126,8 @@ impl CaptureEnv {
         format!("postgres://{role}@{host}/{}", self.database)
     }
 
-    fn try_sql(&self, sql: &str) -> Result<String, String> {
-        let mut psql = Command::new(self.programs.join("psql"));
+    fn try_run_sql(&self, sql: &str) -> Result<String, String> {
+        let mut psql = Command::new(self.postgres_bin_dir.join("psql"));
         psql.args(["-XqAt", "-v", "ON_ERROR_STOP=1", &self.url("postgres")]);
         let mut psql =
             psql.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -141,13 +141,13 @@ impl CaptureEnv {
         }
     }
 
-    fn sql(&self, sql: &str) -> String {
-        self.try_sql(sql).unwrap()
+    fn run_sql(&self, sql: &str) -> String {
+        self.try_run_sql(sql).unwrap()
     }
 
     /// Runs SQL in a transaction that commits when the returned guard is dropped.
     fn hold_transaction(&self, sql: &str) -> TransactionGuard {
-        let mut psql = Command::new(self.programs.join("psql"));
+        let mut psql = Command::new(self.postgres_bin_dir.join("psql"));
         psql.args(["-XqAt", "-v", "ON_ERROR_STOP=1", &self.url("postgres")]);
         let mut psql = psql.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         writeln!(psql.stdin.as_mut().unwrap(), "BEGIN; {sql}; SELECT 'held';").unwrap();
@@ -155,39 +155,42 @@ impl CaptureEnv {
         TransactionGuard(psql)
     }
 
-    fn version(&self) -> u32 {
-        self.sql("SHOW server_version_num").parse::<u32>().unwrap() / 10_000
+    fn postgres_version(&self) -> u32 {
+        self.run_sql("SHOW server_version_num").parse::<u32>().unwrap() / 10_000
     }
 
-    fn capture(&self, args: &[&str]) -> Command {
+    fn capture_command(&self, args: &[&str]) -> Command {
         let mut capture = Command::new(env!("CARGO_BIN_EXE_sequor-capture"));
-        capture.env("SEQUOR_CONTEXT", self.cluster.dir().context()).env("DATABASE_URL", self.url(self.role));
+        capture
+            .env("SEQUOR_CONTEXT", self.cluster.dir().context_path())
+            .env("DATABASE_URL", self.url(self.role));
         capture.args(args);
         capture
     }
 
-    fn spawn(&self, args: &[&str]) -> CaptureProcess {
+    fn spawn_capture(&self, args: &[&str]) -> CaptureProcess {
         self.spawn_named("shop", args)
     }
 
     fn spawn_named(&self, name: &str, args: &[&str]) -> CaptureProcess {
-        let (stderr, mut run) = (NamedTempFile::new().unwrap(), self.capture(&["run", name, "--ttl", "2s"]));
+        let (stderr, mut run) =
+            (NamedTempFile::new().unwrap(), self.capture_command(&["run", name, "--ttl", "2s"]));
         CaptureProcess { process: run.args(args).stderr(stderr.reopen().unwrap()).spawn().unwrap(), stderr }
     }
 
     /// Starts the capture, and waits until it is reading.
-    fn run(&self, args: &[&str]) -> CaptureProcess {
-        let mut running = self.spawn(args);
+    fn start_capture(&self, args: &[&str]) -> CaptureProcess {
+        let mut running = self.spawn_capture(args);
         running.wait_for_output("prints the records");
         running
     }
 
     fn status(&self) -> CdcStatus {
-        self.runtime.block_on(CdcState::statuses(&self.client)).unwrap().remove(0)
+        self.runtime.block_on(CdcState::list_statuses(&self.client)).unwrap().remove(0)
     }
 
     /// Waits until the log has at least `count` records other than `schema` records, and returns all of them.
-    fn records(&self, count: usize) -> Vec<Record> {
+    fn wait_for_records(&self, count: usize) -> Vec<Record> {
         wait_for("the records", || {
             let mut all = self.all_records();
             all.retain(|record| header(record, "op") != "schema");
@@ -214,7 +217,7 @@ impl CaptureEnv {
             bytes.as_ref().map_or("-".into(), |it| String::from_utf8_lossy(it).into_owned())
         };
         let line = |it: &Record| format!("{} {} {}", header(it, "op"), text(&it.key), text(&it.value));
-        let found: Vec<_> = self.records(expected.len()).iter().map(line).collect();
+        let found: Vec<_> = self.wait_for_records(expected.len()).iter().map(line).collect();
         let all_match = found.len() == expected.len()
             && found.iter().zip(expected).all(|(it, line)| it.starts_with(line));
         assert!(all_match, "{found:#?}");
@@ -234,7 +237,7 @@ impl Drop for TransactionGuard {
 impl Drop for CaptureEnv {
     fn drop(&mut self) {
         if self.server.is_some() {
-            self.stop(Signal::QUIT);
+            self.stop_postgres(Signal::QUIT);
         }
     }
 }
@@ -294,58 +297,60 @@ fn value(record: &Record) -> serde_json::Value {
 #[test]
 fn standby_replaces_a_frozen_capture_and_delete_requires_it_stopped() {
     let Some(shop) = CaptureEnv::open(ORDERS) else { return };
-    let (mut first, mut second) = (shop.run(&TABLE), shop.spawn(&TABLE));
+    let (mut first, mut second) = (shop.start_capture(&TABLE), shop.spawn_capture(&TABLE));
     second.wait_for_output("waiting to take over from");
     assert!(
-        combined_output(&shop.capture(&["delete", "shop"]).output().unwrap())
+        combined_output(&shop.capture_command(&["delete", "shop"]).output().unwrap())
             .contains("is running: stop it first")
     );
     first.signal(Signal::STOP);
     // This change ends up in the frozen process's socket buffer.
-    shop.sql("INSERT INTO orders VALUES (1)");
+    shop.run_sql("INSERT INTO orders VALUES (1)");
     second.wait_for_output("prints the records");
     shop.assert_records(&["i public.orders/1"]);
     first.signal(Signal::CONT);
     first.wait_for_output("waiting to take over from");
     second.terminate();
-    shop.sql("INSERT INTO orders VALUES (2)");
+    shop.run_sql("INSERT INTO orders VALUES (2)");
     shop.assert_records(&["i public.orders/1", "i public.orders/2"]);
     first.terminate();
 
-    let listed = ok(&mut shop.capture(&["list"]));
+    let listed = ok(&mut shop.capture_command(&["list"]));
     assert!(listed.contains("--table orders") && listed.contains("none"), "{listed}");
-    shop.spawn(&["--messages"])
+    shop.spawn_capture(&["--messages"])
         .assert_stops_with("was created with `--table orders`, but was now started with `--messages`");
-    ok(&mut shop.capture(&["delete", "shop"]));
+    ok(&mut shop.capture_command(&["delete", "shop"]));
     assert_eq!(
-        shop.sql("SELECT slot_name FROM pg_replication_slots UNION SELECT pubname FROM pg_publication"),
+        shop.run_sql("SELECT slot_name FROM pg_replication_slots UNION SELECT pubname FROM pg_publication"),
         ""
     );
-    assert_eq!(ok(&mut shop.capture(&["list", "-o", "json"])), "");
-    shop.spawn(&["--outbox", "orders"]).assert_stops_with("a capture shop existed before");
-    let _running = shop.run(&TABLE);
-    assert!(value(&shop.records(3)[2])["reason"].as_str().unwrap().contains("deleted and created again"));
+    assert_eq!(ok(&mut shop.capture_command(&["list", "-o", "json"])), "");
+    shop.spawn_capture(&["--outbox", "orders"]).assert_stops_with("a capture shop existed before");
+    let _running = shop.start_capture(&TABLE);
+    assert!(
+        value(&shop.wait_for_records(3)[2])["reason"].as_str().unwrap().contains("deleted and created again")
+    );
 }
 
 #[test]
 fn idle_capture_neither_retains_wal_nor_blocks_server_shutdown() {
     let Some(mut shop) = CaptureEnv::open(ORDERS) else { return };
-    let mut running = shop.run(&TABLE);
+    let mut running = shop.start_capture(&TABLE);
     let end =
-        shop.sql("CREATE TABLE other AS SELECT generate_series(1, 100000); SELECT pg_current_wal_lsn()");
+        shop.run_sql("CREATE TABLE other AS SELECT generate_series(1, 100000); SELECT pg_current_wal_lsn()");
     let is_free = format!("CHECKPOINT; SELECT restart_lsn >= '{end}' FROM pg_replication_slots");
-    wait_for("the WAL to be released", || (shop.sql(&is_free) == "t").then_some(()));
+    wait_for("the WAL to be released", || (shop.run_sql(&is_free) == "t").then_some(()));
     wait_for("a heartbeat that reports it", || {
-        (shop.status().heartbeat.retained_bytes < 1000 << 10).then_some(())
+        (shop.status().heartbeat.retained_wal_bytes < 1000 << 10).then_some(())
     });
     for (id, signal) in [(1, Signal::INT), (2, Signal::QUIT)] {
-        shop.sql(&format!("INSERT INTO orders VALUES ({id}); INSERT INTO other VALUES (0)"));
-        shop.stop(signal);
+        shop.run_sql(&format!("INSERT INTO orders VALUES ({id}); INSERT INTO other VALUES (0)"));
+        shop.stop_postgres(signal);
         running.wait_for_output("retrying: cannot connect");
         wait_for("the error to be stored in the cluster", || shop.status().capture.last_error);
-        shop.start();
+        shop.start_postgres();
     }
-    shop.sql("INSERT INTO orders VALUES (3)");
+    shop.run_sql("INSERT INTO orders VALUES (3)");
     shop.assert_records(&["i public.orders/1", "i public.orders/2", "i public.orders/3"]);
     assert_eq!(shop.status().capture.last_error, None);
 }

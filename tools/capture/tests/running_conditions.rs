@@ -8,23 +8,23 @@ fn capture_waits_while_it_would_count_as_a_standby_or_may_not_log_in() {
         return;
     };
     shop.role = "app";
-    let mut running = shop.run(&TABLE);
-    shop.sql("ALTER SYSTEM SET synchronous_standby_names = '*'; SELECT pg_reload_conf()");
-    let is_set = || (shop.sql("SHOW synchronous_standby_names") == "*").then_some(());
+    let mut running = shop.start_capture(&TABLE);
+    shop.run_sql("ALTER SYSTEM SET synchronous_standby_names = '*'; SELECT pg_reload_conf()");
+    let is_set = || (shop.run_sql("SHOW synchronous_standby_names") == "*").then_some(());
     wait_for("the setting", is_set);
     std::thread::scope(|scope| {
-        let commit = scope.spawn(|| shop.sql("INSERT INTO orders VALUES (1)"));
+        let commit = scope.spawn(|| shop.run_sql("INSERT INTO orders VALUES (1)"));
         running.wait_for_output("retrying: synchronous_standby_names contains a *");
         let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-        wait_for("the commit to wait for a real standby", || (shop.sql(waiting) == "1").then_some(()));
-        shop.sql("SET synchronous_commit = local; ALTER ROLE app NOLOGIN");
+        wait_for("the commit to wait for a real standby", || (shop.run_sql(waiting) == "1").then_some(()));
+        shop.run_sql("SET synchronous_commit = local; ALTER ROLE app NOLOGIN");
         running.wait_for_output("retrying: cannot connect");
-        shop.sql(
+        shop.run_sql(
             "ALTER SYSTEM RESET synchronous_standby_names; SELECT pg_reload_conf(); ALTER ROLE app LOGIN",
         );
         commit.join().unwrap();
     });
-    shop.sql("INSERT INTO orders VALUES (2)");
+    shop.run_sql("INSERT INTO orders VALUES (2)");
     shop.assert_records(&["i public.orders/1", "i public.orders/2"]);
 }
 
@@ -33,22 +33,24 @@ fn migration_that_breaks_the_application_is_reported() {
     let Some(shop) = CaptureEnv::open(&[ORDERS, "ALTER TABLE orders REPLICA IDENTITY FULL"].concat()) else {
         return;
     };
-    let mut running = shop.run(&TABLE);
-    shop.sql("INSERT INTO orders VALUES (1); ALTER TABLE orders ADD g int GENERATED ALWAYS AS (id) STORED");
-    shop.sql("UPDATE orders SET note = 'works on every version'");
-    let check = ok(&mut shop.capture(&["check", "shop", "--table", "orders"]));
-    assert_eq!(check.contains("its UPDATEs fail after an upgrade"), shop.version() < 18, "{check}");
+    let mut running = shop.start_capture(&TABLE);
+    shop.run_sql(
+        "INSERT INTO orders VALUES (1); ALTER TABLE orders ADD g int GENERATED ALWAYS AS (id) STORED",
+    );
+    shop.run_sql("UPDATE orders SET note = 'works on every version'");
+    let check = ok(&mut shop.capture_command(&["check", "shop", "--table", "orders"]));
+    assert_eq!(check.contains("its UPDATEs fail after an upgrade"), shop.postgres_version() < 18, "{check}");
 
-    shop.sql("ALTER TABLE orders REPLICA IDENTITY DEFAULT, DROP CONSTRAINT orders_pkey, ADD UNIQUE (id)");
+    shop.run_sql("ALTER TABLE orders REPLICA IDENTITY DEFAULT, DROP CONSTRAINT orders_pkey, ADD UNIQUE (id)");
     running.wait_for_output("warning: orders has no primary key");
     let warning = wait_for("the warning", || shop.status().capture.warnings.pop());
-    assert!(ok(&mut shop.capture(&["list"])).contains(&warning));
-    assert!(shop.try_sql("DELETE FROM orders").is_err());
+    assert!(ok(&mut shop.capture_command(&["list"])).contains(&warning));
+    assert!(shop.try_run_sql("DELETE FROM orders").is_err());
     assert!(warning.ends_with("USING INDEX orders_id_key;"), "{warning}");
-    shop.sql(warning.split_once("can run: ").unwrap().1);
-    shop.sql("DELETE FROM orders");
+    shop.run_sql(warning.split_once("can run: ").unwrap().1);
+    shop.run_sql("DELETE FROM orders");
     // Adding the column has rewritten the table. The place of that gap depends on when the capture read the catalog.
-    let mut ops: Vec<_> = shop.records(4).iter().map(|record| header(record, "op")).collect();
+    let mut ops: Vec<_> = shop.wait_for_records(4).iter().map(|record| header(record, "op")).collect();
     ops.retain(|op| op != "gap");
     assert_eq!(ops, ["i", "u", "d"]);
 }
@@ -59,19 +61,21 @@ fn invalid_text_affects_only_its_own_row() {
     // The bytes of the valid text are an ä in each encoding.
     for (encoding, valid) in [("sql_ascii", r"\xc3\xa4"), ("win1252", r"\xe4")] {
         shop.database = "postgres";
-        shop.sql(&format!("CREATE DATABASE {encoding} ENCODING {encoding} TEMPLATE template0"));
+        shop.run_sql(&format!("CREATE DATABASE {encoding} ENCODING {encoding} TEMPLATE template0"));
         shop.database = encoding;
-        let before = shop.records(0).len();
-        shop.sql(&format!(r"{ORDERS} INSERT INTO orders VALUES (1, E'{valid}')"));
+        let before = shop.wait_for_records(0).len();
+        shop.run_sql(&format!(r"{ORDERS} INSERT INTO orders VALUES (1, E'{valid}')"));
         let run = |flags: &[&str]| shop.spawn_named(encoding, &[&["--outbox", "orders"], flags].concat());
         let running = run(&[]);
-        shop.records(before + 1);
-        shop.sql(&format!(r"INSERT INTO orders VALUES (2, E'\x81'), (3, E'{valid}'); DELETE FROM orders"));
+        shop.wait_for_records(before + 1);
+        shop.run_sql(&format!(
+            r"INSERT INTO orders VALUES (2, E'\x81'), (3, E'{valid}'); DELETE FROM orders"
+        ));
         running.assert_stops_with(
             "the text in note is invalid in its encoding. Nothing is lost. Pass --skip-unfit",
         );
         let _running = run(&["--skip-unfit"]);
-        let values: Vec<_> = shop.records(before + 3)[before..].iter().map(value).collect();
+        let values: Vec<_> = shop.wait_for_records(before + 3)[before..].iter().map(value).collect();
         assert_eq!([&values[0]["note"], &values[1]["invalid"]["note"], &values[2]["note"]], ["ä", "81", "ä"]);
         assert_eq!(values[1]["row"]["id"], 2);
     }
@@ -82,10 +86,10 @@ fn outbox_whose_rows_can_move_is_refused() {
     let tables = "CREATE TABLE events (day int) PARTITION BY LIST (day); CREATE TABLE rest PARTITION OF events DEFAULT";
     let Some(shop) = CaptureEnv::open(tables) else { return };
     let check = |flags: &[&str]| {
-        combined_output(&shop.capture(&["check", "--outbox", "events"]).args(flags).output().unwrap())
+        combined_output(&shop.capture_command(&["check", "--outbox", "events"]).args(flags).output().unwrap())
     };
     assert!(check(&["--allow-partitioned-outbox"]).contains("has the default partition rest"));
-    shop.sql("DROP TABLE rest");
+    shop.run_sql("DROP TABLE rest");
     assert!(check(&[]).contains("pass --allow-partitioned-outbox"));
     assert!(check(&["--allow-partitioned-outbox"]).contains("is ready for"));
 }

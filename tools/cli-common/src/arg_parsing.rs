@@ -18,16 +18,16 @@ use crate::{
 ///
 /// # Errors
 /// Returns the exit code after it has printed the help, the version or a usage error.
-pub fn read<C: Parser>() -> Result<C, ExitCode> {
-    read_with(identity, |error| render(error))
+pub fn parse_args<C: Parser>() -> Result<C, ExitCode> {
+    parse_args_with_hooks(identity, |error| render_usage_error(error))
 }
 
-/// Like [`read`], with two hooks: `help` customizes the command before its help is printed, and `usage` renders a usage
+/// Like [`parse_args`], with two hooks: `help` customizes the command before its help is printed, and `usage` renders a usage
 /// error.
 ///
 /// # Errors
 /// Returns the exit code after it has printed the help, the version or a usage error.
-pub fn read_with<C: Parser>(
+pub fn parse_args_with_hooks<C: Parser>(
     help: fn(clap::Command) -> clap::Command,
     usage: fn(&mut clap::Error) -> String,
 ) -> Result<C, ExitCode> {
@@ -40,12 +40,12 @@ pub fn read_with<C: Parser>(
         Err(error) if is_help(&error) => parse(help(C::command())),
         parsed => parsed,
     };
-    parsed.map_err(|error| print(error, usage))
+    parsed.map_err(|error| print_help_or_error(error, usage))
 }
 
 /// Renders a usage error, in colour if stderr is a terminal.
 #[must_use]
-pub fn render(error: &clap::Error) -> String {
+pub fn render_usage_error(error: &clap::Error) -> String {
     let has_colours =
         stderr::is_ansi_terminal() && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     if has_colours { error.render().ansi().to_string() } else { error.render().to_string() }
@@ -56,7 +56,7 @@ fn is_help(error: &clap::Error) -> bool {
 }
 
 /// Prints the help or the version to stdout, or a usage error to stderr. Returns the exit code.
-fn print(mut error: clap::Error, usage: fn(&mut clap::Error) -> String) -> ExitCode {
+fn print_help_or_error(mut error: clap::Error, usage: fn(&mut clap::Error) -> String) -> ExitCode {
     let code = match error.use_stderr() {
         true => {
             stderr::write(usage(&mut error));
@@ -64,9 +64,9 @@ fn print(mut error: clap::Error, usage: fn(&mut clap::Error) -> String) -> ExitC
         }
         false => match error.print().and_then(|()| io::stdout().flush()) {
             Ok(()) => CliExitCode::Ok.into(),
-            Err(error) => output_queue::stdout_failure(error).report("sequor"),
+            Err(error) => output_queue::stdout_failure(error).print_to_stderr("sequor"),
         },
     };
-    output_queue::finish_stderr();
+    output_queue::flush_stderr_blocking();
     code
 }

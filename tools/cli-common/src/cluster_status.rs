@@ -14,10 +14,10 @@ use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
     exit_codes::{CliError, CliExitCode},
-    terminal::humanize::plain_count,
+    terminal::humanize::format_plain_count,
 };
 
-/// Timeout for a broker's status response, before [`with_round_trips`]. A slower broker counts as unreachable, so that
+/// Timeout for a broker's status response, before [`extend_by_round_trips`]. A slower broker counts as unreachable, so that
 /// it does not delay the output.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the first connection of a status command. A connection over TCP takes up to eight round trips.
@@ -34,7 +34,7 @@ pub fn shorten_timeouts(config: &mut Config) -> Duration {
 }
 
 /// Extends a short timeout by the time that one request spends on the network between this client and its cluster.
-pub fn with_round_trips(client: &Client, timeout: Duration) -> Duration {
+pub fn extend_by_round_trips(client: &Client, timeout: Duration) -> Duration {
     timeout + client.round_trip() * REQUEST_ROUND_TRIPS
 }
 
@@ -139,15 +139,15 @@ impl KnownBrokers {
     /// Returns the brokers that this client knows, except those that have left the cluster. Only a leader knows which
     /// brokers have left and which are learners. Without a leader, all brokers count as voters.
     pub async fn discover(client: &Client, leader_timeout: Duration) -> Result<Self, CallError> {
-        let (mut brokers, mut learners) = (client.brokers().await?, Vec::new());
-        let present = timeout(with_round_trips(client, leader_timeout), client.call(ListMembersRequest))
+        let (mut brokers, mut learners) = (client.cluster().brokers().await?, Vec::new());
+        let present = timeout(extend_by_round_trips(client, leader_timeout), client.call(ListMembersRequest))
             .await
             .ok()
             .and_then(Result::ok);
         if let Some(present) = &present {
             brokers.retain(|broker| present.members.iter().any(|member| member.id == broker.id));
             // One address for several brokers is no broker's own.
-            if client.config().sole_address().is_some() && present.members.len() > 1 {
+            if client.config().sole_bootstrap_address().is_some() && present.members.len() > 1 {
                 brokers = present
                     .members
                     .iter()
@@ -162,23 +162,23 @@ impl KnownBrokers {
         Ok(Self { brokers, learners, snapshots, is_from_leader: present.is_some() })
     }
 
-    /// Requests the status of these brokers, like [`fetch_rows`], and marks the learners.
-    pub async fn fetch_rows(&self, client: &Client, timeout: Duration) -> Vec<BrokerStatusRow> {
-        self.rows(&self.reports(client, timeout).await)
+    /// Requests the status of these brokers, like [`fetch_status_rows`], and marks the learners.
+    pub async fn fetch_status_rows(&self, client: &Client, timeout: Duration) -> Vec<BrokerStatusRow> {
+        self.build_status_rows(&self.fetch_status_reports(client, timeout).await)
     }
 
     /// Returns the reports of the brokers that respond in time, by broker id.
-    pub(crate) async fn reports(
+    pub(crate) async fn fetch_status_reports(
         &self,
         client: &Client,
         timeout: Duration,
     ) -> BTreeMap<u64, GetStatusResponse> {
-        reports(client, &self.brokers, timeout).await
+        fetch_status_reports(client, &self.brokers, timeout).await
     }
 
     /// Returns one row per broker, including those without a report.
-    pub fn rows(&self, reports: &BTreeMap<u64, GetStatusResponse>) -> Vec<BrokerStatusRow> {
-        let mut rows = rows(&self.brokers, reports);
+    pub fn build_status_rows(&self, reports: &BTreeMap<u64, GetStatusResponse>) -> Vec<BrokerStatusRow> {
+        let mut rows = build_status_rows(&self.brokers, reports);
         for row in &mut rows {
             row.voter = !self.learners.contains(&BrokerId(row.id));
             row.snapshot = self.snapshots.get(&BrokerId(row.id)).copied().filter(|_| !row.reachable);
@@ -188,21 +188,29 @@ impl KnownBrokers {
 }
 
 /// Requests the status of all brokers concurrently. A broker that does not respond within `timeout`, extended
-/// by [`with_round_trips`], counts as unreachable.
-pub async fn fetch_rows(client: &Client, brokers: &[Member], timeout: Duration) -> Vec<BrokerStatusRow> {
-    rows(brokers, &reports(client, brokers, timeout).await)
+/// by [`extend_by_round_trips`], counts as unreachable.
+pub async fn fetch_status_rows(
+    client: &Client,
+    brokers: &[Member],
+    timeout: Duration,
+) -> Vec<BrokerStatusRow> {
+    build_status_rows(brokers, &fetch_status_reports(client, brokers, timeout).await)
 }
 
-async fn reports(client: &Client, brokers: &[Member], timeout: Duration) -> BTreeMap<u64, GetStatusResponse> {
-    let (mut requests, timeout) = (JoinSet::new(), with_round_trips(client, timeout));
+async fn fetch_status_reports(
+    client: &Client,
+    brokers: &[Member],
+    timeout: Duration,
+) -> BTreeMap<u64, GetStatusResponse> {
+    let (mut requests, timeout) = (JoinSet::new(), extend_by_round_trips(client, timeout));
     for id in brokers.iter().map(|broker| broker.id) {
         let client = client.clone();
-        requests.spawn(async move { Some((id.0, client.status(id, timeout).await.ok()?)) });
+        requests.spawn(async move { Some((id.0, client.cluster().status(id, timeout).await.ok()?)) });
     }
     requests.join_all().await.into_iter().flatten().collect()
 }
 
-fn rows(brokers: &[Member], reports: &BTreeMap<u64, GetStatusResponse>) -> Vec<BrokerStatusRow> {
+fn build_status_rows(brokers: &[Member], reports: &BTreeMap<u64, GetStatusResponse>) -> Vec<BrokerStatusRow> {
     let mut rows: Vec<_> = brokers
         .iter()
         .map(|broker| BrokerStatusRow::from_report(broker, reports.get(&broker.id.0)))
@@ -216,9 +224,9 @@ fn rows(brokers: &[Member], reports: &BTreeMap<u64, GetStatusResponse>) -> Vec<B
 /// # Errors
 /// Fails with `CliExitCode::Unreachable` if no broker responded, and with `CliExitCode::Unhealthy` if there is no such
 /// leader among the brokers that responded.
-pub fn leader(rows: &[BrokerStatusRow]) -> Result<u64, CliError> {
+pub fn find_quorum_leader(rows: &[BrokerStatusRow]) -> Result<u64, CliError> {
     if rows.iter().all(|row| !row.reachable) {
-        return Err(CliExitCode::Unreachable.because(describe_no_response(rows.len())));
+        return Err(CliExitCode::Unreachable.with_message(describe_no_response(rows.len())));
     }
     let voters = || rows.iter().filter(|row| row.voter);
     let has_quorum = |leader: &BrokerStatusRow| {
@@ -227,12 +235,12 @@ pub fn leader(rows: &[BrokerStatusRow]) -> Result<u64, CliError> {
     };
     let leader = rows.iter().find(|row| row.role == Some(RaftRole::Leader) && has_quorum(row));
     leader.map(|leader| leader.id).ok_or_else(|| {
-        CliExitCode::Unhealthy.because(match unreachable_leader(rows) {
+        CliExitCode::Unhealthy.with_message(match unreachable_leader(rows) {
             Some(BrokerStatusRow { id, address, .. }) => format!(
                 "broker {id} is the leader according to its followers, but this client cannot reach it at {address}"
             ),
             None => {
-                let brokers = plain_count(voters().count() as u64, "broker");
+                let brokers = format_plain_count(voters().count() as u64, "broker");
                 format!("there is no leader that a majority of the {brokers} follows")
             }
         })
@@ -269,7 +277,7 @@ pub fn compare_state_hashes(rows: &[BrokerStatusRow]) -> Result<(), CliError> {
         let of = |row: &BrokerStatusRow, index| row.hashes.iter().find(|known| known.index == index).copied();
         let common = pair[0].hashes.iter().rev().find_map(|one| Some((one, of(pair[1], one.index)?)));
         if let Some((one, _)) = common.filter(|(one, other)| one.hash != other.hash) {
-            return Err(CliExitCode::Unhealthy.because(format!(
+            return Err(CliExitCode::Unhealthy.with_message(format!(
                 "the states of brokers {} and {} differ after entry {}: stop both, and compare their data \
                  directories with `sequor wal verify`",
                 pair[0].id, pair[1].id, one.index
@@ -280,7 +288,7 @@ pub fn compare_state_hashes(rows: &[BrokerStatusRow]) -> Result<(), CliError> {
 }
 
 /// Returns "ok", or the resource shortage that prevents the log from growing.
-pub fn describe_resources(lacking: Option<SegmentResourceKind>) -> &'static str {
+pub fn describe_resource_shortage(lacking: Option<SegmentResourceKind>) -> &'static str {
     match lacking {
         None => "ok",
         Some(SegmentResourceKind::Disk) => "disk full",
@@ -291,7 +299,7 @@ pub fn describe_resources(lacking: Option<SegmentResourceKind>) -> &'static str 
 }
 
 /// Returns the name of a Raft role, as tables show it.
-pub fn role(role: RaftRole) -> &'static str {
+pub fn raft_role_name(role: RaftRole) -> &'static str {
     match role {
         RaftRole::Follower => "follower",
         RaftRole::Candidate => "candidate",

@@ -22,8 +22,8 @@ use crate::{
 ///
 /// # Errors
 /// Fails if the context file is missing or invalid, or if `SEQUOR_REQUEST_TIMEOUT` is invalid.
-pub fn config(global: &GlobalArgs) -> Result<Config, CliError> {
-    let mut config = Config::load(context_file::find(global)?)?;
+pub fn load_client_config(global: &GlobalArgs) -> Result<Config, CliError> {
+    let mut config = Config::load(context_file::find_context_file(global)?)?;
     config.request_timeout = global.request_timeout.get()?;
     if global.request_timeout.is_explicit() {
         config.unreachable_timeout = config.request_timeout;
@@ -34,10 +34,10 @@ pub fn config(global: &GlobalArgs) -> Result<Config, CliError> {
 /// Connects to the cluster of the context file. Prints a notice on a terminal if connecting is slow.
 ///
 /// # Errors
-/// Fails if [`config`] fails, or if no broker responds.
+/// Fails if [`load_client_config`] fails, or if no broker responds.
 pub async fn connect(global: &GlobalArgs) -> Result<Client, CliError> {
-    let config = config(global)?;
-    let is_dev = context_file::is_dev(&context_file::find(global)?);
+    let config = load_client_config(global)?;
+    let is_dev = context_file::is_dev_context(&context_file::find_context_file(global)?);
     let hint = if is_dev { "is `sequor dev` running?" } else { "are they running?" };
     let client =
         match cluster_wait_notice::wait_for_first_connection(&config.brokers, hint, Client::connect(&config))
@@ -87,7 +87,8 @@ fn dev_cluster_hint(error: &ConnectError) -> Option<&'static str> {
 pub async fn with_timeout<T>(max_wait: Duration, wait: impl Future<Output = T>) -> Result<T, CliError> {
     let seconds = max_wait.as_secs_f64();
     let stalled = |_| {
-        CliExitCode::Unreachable.because(format!("timed out after {seconds} s waiting for the next records"))
+        CliExitCode::Unreachable
+            .with_message(format!("timed out after {seconds} s waiting for the next records"))
     };
     timeout(max_wait, wait).await.map_err(stalled)
 }

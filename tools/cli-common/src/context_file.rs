@@ -7,13 +7,13 @@ use sequor_client::Config;
 use crate::{exit_codes::CliError, global_flags::GlobalArgs};
 
 /// Returns the path of the context file of a development cluster in the working directory.
-pub fn dev_path() -> PathBuf {
+pub fn dev_context_path() -> PathBuf {
     Config::DEV.into()
 }
 
 /// Returns whether `path` is the development cluster's context file, which commands in this directory find by default.
-pub fn is_dev(path: &Path) -> bool {
-    Path::new(".").join(path) == dev_path()
+pub fn is_dev_context(path: &Path) -> bool {
+    Path::new(".").join(path) == dev_context_path()
 }
 
 /// Finds the context file.
@@ -21,7 +21,7 @@ pub fn is_dev(path: &Path) -> bool {
 /// # Errors
 /// Fails if there is no context file; the message lists the searched paths. Also fails if the file was found in the
 /// working directory and belongs to another user.
-pub fn find(global: &GlobalArgs) -> Result<PathBuf, CliError> {
+pub fn find_context_file(global: &GlobalArgs) -> Result<PathBuf, CliError> {
     Ok(Config::locate(global.context.as_deref())?)
 }
 
@@ -34,7 +34,7 @@ mod tests {
         for (path, found) in
             [("sequor-dev", true), ("./sequor-dev/", true), ("other", false), ("/sequor-dev", false)]
         {
-            assert_eq!(is_dev(&Path::new(path).join("context.toml")), found, "{path}");
+            assert_eq!(is_dev_context(&Path::new(path).join("context.toml")), found, "{path}");
         }
     }
 }

@@ -50,7 +50,7 @@ impl From<CliExitCode> for ExitCode {
 
 impl CliExitCode {
     /// Creates a failure with this exit code and the message `text`.
-    pub fn because(self, text: impl Into<String>) -> CliError {
+    pub fn with_message(self, text: impl Into<String>) -> CliError {
         CliError::Message { exit: self, text: text.into(), causes: Vec::new() }
     }
 }
@@ -87,7 +87,7 @@ pub enum CliError {
 
 impl<E: HasExitCode> From<E> for CliError {
     fn from(error: E) -> Self {
-        Self::Message { exit: error.exit_code(), text: error.to_string(), causes: causes(&error) }
+        Self::Message { exit: error.exit_code(), text: error.to_string(), causes: cause_messages(&error) }
     }
 }
 
@@ -97,9 +97,11 @@ impl From<Box<dyn Error + Send + Sync>> for CliError {
     fn from(error: Box<dyn Error + Send + Sync>) -> Self {
         match error.downcast::<Self>() {
             Ok(failure) => *failure,
-            Err(error) => {
-                Self::Message { exit: CliExitCode::Error, text: error.to_string(), causes: causes(&*error) }
-            }
+            Err(error) => Self::Message {
+                exit: CliExitCode::Error,
+                text: error.to_string(),
+                causes: cause_messages(&*error),
+            },
         }
     }
 }
@@ -134,12 +136,14 @@ impl<T, E: Into<CliError>> ErrorContext<T> for Result<T, E> {
 }
 
 /// Returns a function for `map_err` that wraps an error without an exit code in the message "cannot `what`".
-pub fn cannot<E: Into<Box<dyn Error + Send + Sync>>>(what: impl fmt::Display) -> impl FnOnce(E) -> CliError {
-    move |error| CliExitCode::Error.because(format!("cannot {what}")).caused_by(&*error.into())
+pub fn cannot_error<E: Into<Box<dyn Error + Send + Sync>>>(
+    what: impl fmt::Display,
+) -> impl FnOnce(E) -> CliError {
+    move |error| CliExitCode::Error.with_message(format!("cannot {what}")).caused_by(&*error.into())
 }
 
 /// Returns the messages of an error's sources, from its direct cause to the root cause.
-pub fn causes(error: &(dyn Error + 'static)) -> Vec<String> {
+pub fn cause_messages(error: &(dyn Error + 'static)) -> Vec<String> {
     let (mut causes, mut previous) = (Vec::new(), error.to_string());
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -172,7 +176,7 @@ impl CliError {
     pub fn caused_by(mut self, error: &(dyn Error + 'static)) -> Self {
         if let Self::Message { causes: all, .. } = &mut self {
             all.push(error.to_string());
-            all.extend(causes(error));
+            all.extend(cause_messages(error));
         }
         self
     }

@@ -32,7 +32,7 @@ pub fn env_unless_empty(name: &'static str) -> Resettable<builder::OsStr> {
 
 /// Returns the usage error for an environment variable with an invalid value.
 pub fn invalid_env_var(variable: &str, value: &str, reason: &str) -> CliError {
-    CliExitCode::Usage.because(format!("{variable}={value} in the environment: {reason}"))
+    CliExitCode::Usage.with_message(format!("{variable}={value} in the environment: {reason}"))
 }
 
 impl<T: Clone> FlagOrEnvValue<T> {

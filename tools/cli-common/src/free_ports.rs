@@ -34,10 +34,11 @@ static RESERVED: Mutex<Vec<UnixDatagram>> = Mutex::new(Vec::new());
 /// # Errors
 /// Fails if no such range is found.
 pub fn free_addresses(count: usize) -> Result<Vec<SocketAddr>, CliError> {
-    reserve(count).context(|| format!("cannot find {count} consecutive free ports on 127.0.0.1"))
+    reserve_consecutive_ports(count)
+        .context(|| format!("cannot find {count} consecutive free ports on 127.0.0.1"))
 }
 
-fn reserve(count: usize) -> io::Result<Vec<SocketAddr>> {
+fn reserve_consecutive_ports(count: usize) -> io::Result<Vec<SocketAddr>> {
     let count = u16::try_from(count)
         .ok()
         .filter(|count| *count <= PORTS_PER_CALL_MAX)

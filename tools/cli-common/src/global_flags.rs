@@ -23,7 +23,7 @@ pub struct GlobalArgs {
 
     /// Timeout for each request, including leader failovers: 500ms, 30s, 2min. A bare number means seconds.
     #[arg(long, global = true, env = env_unless_empty("SEQUOR_REQUEST_TIMEOUT"), value_name = "TIME", default_value = "60s",
-          value_parser = FlagOrEnvParser(request_timeout))]
+          value_parser = FlagOrEnvParser(parse_request_timeout))]
     pub request_timeout: FlagOrEnvValue<Duration>,
 
     /// Fencing token of a lock that you hold. Brokers reject writes to a fenced scope without its current token. Can be
@@ -34,12 +34,12 @@ pub struct GlobalArgs {
     /// Log level on stderr: error, warn, info, debug, trace, or a filter such as `warn,sequor_broker=debug`.
     ///
     /// Default: info for `serve`, warn for other commands.
-    #[arg(long, global = true, env = env_unless_empty("SEQUOR_LOG"), value_name = "LEVEL", value_parser = FlagOrEnvParser(log_filter))]
+    #[arg(long, global = true, env = env_unless_empty("SEQUOR_LOG"), value_name = "LEVEL", value_parser = FlagOrEnvParser(parse_log_filter))]
     pub log: Option<FlagOrEnvValue<Targets>>,
 
     /// Log format: text or json. Default: text on a terminal, otherwise json.
     #[arg(long, global = true, env = env_unless_empty("SEQUOR_LOG_FORMAT"), value_name = "FORMAT",
-          value_parser = FlagOrEnvParser(log_format))]
+          value_parser = FlagOrEnvParser(parse_log_format))]
     pub log_format: Option<FlagOrEnvValue<LogFormat>>,
 }
 
@@ -65,7 +65,7 @@ pub enum LogFormat {
 ///
 /// # Errors
 /// Returns a message for the user if `text` is neither.
-pub fn duration(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let seconds = text.parse().map(Duration::from_secs);
     let time = seconds.or_else(|_| humantime::parse_duration(text));
     time.map_err(|_| "expected a duration such as 30s, 500ms or 2min".to_owned())
@@ -73,24 +73,24 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 
 const TTL_MIN: Duration = Duration::from_millis(SESSION_TTL_MS_MIN);
 
-/// Parses a session TTL, in the format of [`duration`]. The TTL is how long other clients wait after a process dies.
+/// Parses a session TTL, in the format of [`parse_duration`]. The TTL is how long other clients wait after a process dies.
 ///
 /// # Errors
 /// Returns a message for the user if `text` is not a duration, or is outside the range allowed for sessions.
-pub fn session_ttl(text: &str) -> Result<Duration, String> {
-    check_range(&(TTL_MIN..=Duration::from_millis(SESSION_TTL_MS_MAX)), duration(text)?)
+pub fn parse_session_ttl(text: &str) -> Result<Duration, String> {
+    check_range(&(TTL_MIN..=Duration::from_millis(SESSION_TTL_MS_MAX)), parse_duration(text)?)
 }
 
-/// Parses the TTL of a lease or a key, in the format of [`duration`].
+/// Parses the TTL of a lease or a key, in the format of [`parse_duration`].
 ///
 /// # Errors
 /// Returns a message for the user if `text` is not a duration, or is outside the range allowed for leases.
-pub fn lease_ttl(text: &str) -> Result<Duration, String> {
-    check_range(&(TTL_MIN..=Duration::from_millis(LEASE_TTL_MS_MAX)), duration(text)?)
+pub fn parse_lease_ttl(text: &str) -> Result<Duration, String> {
+    check_range(&(TTL_MIN..=Duration::from_millis(LEASE_TTL_MS_MAX)), parse_duration(text)?)
 }
 
-fn request_timeout(text: &str) -> Result<Duration, String> {
-    check_range(&Config::REQUEST_TIMEOUT_RANGE, duration(text)?)
+fn parse_request_timeout(text: &str) -> Result<Duration, String> {
+    check_range(&Config::REQUEST_TIMEOUT_RANGE, parse_duration(text)?)
 }
 
 fn check_range(bounds: &std::ops::RangeInclusive<Duration>, time: Duration) -> Result<Duration, String> {
@@ -110,21 +110,21 @@ fn check_range(bounds: &std::ops::RangeInclusive<Duration>, time: Duration) -> R
 /// # Errors
 /// Returns a message for the user if the name is too long or empty. An empty name usually comes from an unset shell
 /// variable.
-pub fn name(text: &str) -> Result<String, String> {
+pub fn parse_name(text: &str) -> Result<String, String> {
     match text.len() {
         1..=NAME_BYTES_MAX => Ok(text.to_owned()),
         found => Err(format!("must be 1 to {NAME_BYTES_MAX} bytes long, but is {found}")),
     }
 }
 
-/// Parses a [`name`] that users compare visually, so that it must not contain invisible characters.
+/// Parses a [`parse_name`] that users compare visually, so that it must not contain invisible characters.
 ///
 /// # Errors
-/// Fails like [`name`], and also if `text` contains a control character, such as the CR of a Windows line ending.
-pub fn printable_name(text: &str) -> Result<String, String> {
+/// Fails like [`parse_name`], and also if `text` contains a control character, such as the CR of a Windows line ending.
+pub fn parse_printable_name(text: &str) -> Result<String, String> {
     match text.contains(char::is_control) {
         true => Err("contains a control character, such as a Windows line ending".to_owned()),
-        false => name(text),
+        false => parse_name(text),
     }
 }
 
@@ -132,7 +132,7 @@ pub fn printable_name(text: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// Returns a message for the user if `text` is not an integer in the range of `u64`.
-pub fn number(text: &str) -> Result<u64, String> {
+pub fn parse_number(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| format!("expected an integer from 0 to {}", u64::MAX))
 }
 
@@ -140,7 +140,7 @@ pub fn number(text: &str) -> Result<u64, String> {
 ///
 /// # Errors
 /// Returns a message for the user if `text` is neither `text` nor `json`.
-fn log_format(text: &str) -> Result<LogFormat, String> {
+fn parse_log_format(text: &str) -> Result<LogFormat, String> {
     match text {
         "text" => Ok(LogFormat::Text),
         "json" => Ok(LogFormat::Json),
@@ -153,7 +153,7 @@ fn log_format(text: &str) -> Result<LogFormat, String> {
 ///
 /// # Errors
 /// Returns a message for the user if a directive has an invalid level or target.
-fn log_filter(text: &str) -> Result<Targets, String> {
+fn parse_log_filter(text: &str) -> Result<Targets, String> {
     text.split(',').try_fold(Targets::new(), |targets, word| {
         let invalid = || {
             format!(
@@ -183,10 +183,10 @@ mod tests {
 
     #[test]
     fn log_filter_accepts_default_and_per_target_levels() {
-        let some = log_filter("warn,sequor_broker=debug").unwrap();
+        let some = parse_log_filter("warn,sequor_broker=debug").unwrap();
         assert!(some.would_enable("sequor_broker::io", &Level::DEBUG));
         assert!(some.would_enable("quinn", &Level::WARN) && !some.would_enable("quinn", &Level::INFO));
-        assert!(!log_filter("off").unwrap().would_enable("sequor_broker", &Level::ERROR));
+        assert!(!parse_log_filter("off").unwrap().would_enable("sequor_broker", &Level::ERROR));
         for wrong in [
             "",
             "wran",
@@ -197,17 +197,17 @@ mod tests {
             "sequor_broker=",
             "warn, quinn=info",
         ] {
-            assert!(log_filter(wrong).is_err(), "{wrong:?}");
+            assert!(parse_log_filter(wrong).is_err(), "{wrong:?}");
         }
     }
 
     #[test]
     fn request_timeout_parses_units_and_enforces_its_range() {
-        assert_eq!(request_timeout("1500ms"), Ok(Duration::from_millis(1500)));
-        assert_eq!(request_timeout("2min"), Ok(Duration::from_secs(120)));
-        assert_eq!(request_timeout("30"), Ok(Duration::from_secs(30)));
+        assert_eq!(parse_request_timeout("1500ms"), Ok(Duration::from_millis(1500)));
+        assert_eq!(parse_request_timeout("2min"), Ok(Duration::from_secs(120)));
+        assert_eq!(parse_request_timeout("30"), Ok(Duration::from_secs(30)));
         for wrong in ["", "0", "0s", "1h", "3600", "-1", "soon"] {
-            assert!(request_timeout(wrong).is_err(), "{wrong}");
+            assert!(parse_request_timeout(wrong).is_err(), "{wrong}");
         }
     }
 }

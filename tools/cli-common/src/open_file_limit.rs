@@ -8,7 +8,7 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Raises the soft limit to the hard limit. Errors are ignored: the operation that needs more files reports them.
-pub(crate) fn raise_limit() {
+pub(crate) fn raise_open_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum && setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_err() {
         tracing::debug!(?current, ?maximum, "the limit of open files cannot be raised");
@@ -25,7 +25,7 @@ mod tests {
         // Keep the lowered limit high enough for the other tests in this process.
         let lowered = maximum.map_or(4096, |most| most / 2);
         setrlimit(Resource::Nofile, Rlimit { current: Some(lowered), maximum }).unwrap();
-        raise_limit();
+        raise_open_file_limit();
         assert_eq!(getrlimit(Resource::Nofile), Rlimit { current: maximum, maximum });
     }
 }

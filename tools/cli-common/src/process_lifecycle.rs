@@ -11,7 +11,7 @@ use tokio::{runtime, signal::unix::SignalKind};
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::{
-    exit_codes::{CliError, CliExitCode, cannot},
+    exit_codes::{CliError, CliExitCode, cannot_error},
     global_flags::GlobalArgs,
     open_file_limit,
     terminal::{buffered_stdout, logging, output_queue, stderr},
@@ -32,13 +32,13 @@ pub fn run_program(
     NAME.get_or_init(|| name);
     let outcome =
         default_level.map_or(Ok(()), |default_level| logging::init(global, default_level)).and_then(|()| {
-            open_file_limit::raise_limit();
+            open_file_limit::raise_open_file_limit();
             command()
         });
     logging::flush_summaries();
-    let code = match outcome.and_then(|()| output_queue::finish_stdout()) {
+    let code = match outcome.and_then(|()| output_queue::flush_stdout_blocking()) {
         Ok(()) => CliExitCode::Ok.into(),
-        Err(failure) => failure.report(name),
+        Err(failure) => failure.print_to_stderr(name),
     };
     flush_output();
     if code == CliExitCode::Interrupted.into() {
@@ -50,8 +50,8 @@ pub fn run_program(
 
 /// Waits until the queued output is written. A failure at this point no longer changes the exit code.
 fn flush_output() {
-    let _ignored = output_queue::finish_stdout();
-    output_queue::finish_stderr();
+    let _ignored = output_queue::flush_stdout_blocking();
+    output_queue::flush_stderr_blocking();
 }
 
 /// Flushes the log and the queued output without waiting long. Call it before the process exits abruptly.
@@ -63,7 +63,7 @@ pub fn flush_before_exit() {
 
 /// Prints a progress message to stderr, prefixed with the name of the program.
 pub fn print_progress(text: &str) {
-    buffered_stdout::notice(NAME.get().unwrap_or(&"sequor"), text);
+    buffered_stdout::print_notice(NAME.get().unwrap_or(&"sequor"), text);
 }
 
 /// Runs an async command on a single-threaded runtime.
@@ -77,7 +77,7 @@ pub fn block_on(command: impl Future<Output = Result<(), CliError>>) -> Result<(
 /// The non-generic part of `block_on`, so that the runtime is not compiled once for each of more than twenty commands.
 fn block_on_pinned(command: Pin<&mut dyn Future<Output = Result<(), CliError>>>) -> Result<(), CliError> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(cannot("start the runtime"))?;
+    let runtime = runtime.map_err(cannot_error("start the runtime"))?;
     let outcome = runtime.block_on(command);
     // Do not wait for a thread that is still blocked reading a line from the terminal.
     runtime.shutdown_background();

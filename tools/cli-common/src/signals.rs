@@ -20,7 +20,7 @@ use thiserror::Error;
 use tokio::{io::AsyncReadExt as _, net::UnixStream};
 
 use crate::{
-    exit_codes::{CliError, CliExitCode, HasExitCode, cannot},
+    exit_codes::{CliError, CliExitCode, HasExitCode, cannot_error},
     terminal::output_queue,
 };
 
@@ -29,7 +29,7 @@ use crate::{
 const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_millis(200);
 
 /// Whether the parent process made this program ignore the signal, as `nohup` does. False without `/proc`.
-fn is_ignored(number: i32) -> bool {
+fn is_signal_ignored(number: i32) -> bool {
     let status = procfs::process::Process::myself().and_then(|process| process.status());
     status.is_ok_and(|status| status.sigign & 1 << (number - 1) != 0)
 }
@@ -50,7 +50,7 @@ pub enum ShutdownSignal {
 
 impl ShutdownSignal {
     /// Converts the signal to an exit code without a message, for a command that normally runs until a signal stops it.
-    pub fn as_code(self) -> CliError {
+    pub fn to_silent_exit(self) -> CliError {
         CliError::Code(self.exit_code() as u8)
     }
 }
@@ -82,7 +82,7 @@ pub struct ReceivedSignal {
 /// process has set to be ignored, as `nohup` does, stays ignored.
 #[derive(Debug)]
 pub struct SignalListener {
-    handled: Vec<Signal>,
+    handled_signals: Vec<Signal>,
     delivery: SignalDelivery<UnixStream, WithRawSiginfo>,
 }
 
@@ -92,14 +92,15 @@ impl SignalListener {
     /// # Errors
     /// Fails if the process cannot open a socket pair or install a handler.
     pub fn new(signals: &[Signal]) -> Result<Self, CliError> {
-        let handled: Vec<_> = signals.iter().copied().filter(|signal| !is_ignored(signal.as_raw())).collect();
+        let handled_signals: Vec<_> =
+            signals.iter().copied().filter(|signal| !is_signal_ignored(signal.as_raw())).collect();
         let deliver = || -> io::Result<_> {
             let (read, write) = net::UnixStream::pair()?;
             read.set_nonblocking(true)?;
-            let numbers = handled.iter().map(|signal| signal.as_raw());
+            let numbers = handled_signals.iter().map(|signal| signal.as_raw());
             SignalDelivery::with_pipe(UnixStream::from_std(read)?, write, WithRawSiginfo, numbers)
         };
-        Ok(Self { delivery: deliver().map_err(cannot("listen for signals"))?, handled })
+        Ok(Self { delivery: deliver().map_err(cannot_error("listen for signals"))?, handled_signals })
     }
 
     /// Waits for the next signal. Cancel safe.
@@ -132,10 +133,10 @@ impl ShutdownSignalListener {
     /// Fails if the operating system cannot create the pipe or register a handler.
     pub fn listen() -> Result<Self, CliError> {
         let listener = SignalListener::new(&[Signal::HUP, Signal::INT, Signal::TERM])?;
-        for number in listener.handled.iter().map(|signal| signal.as_raw()) {
+        for number in listener.handled_signals.iter().map(|signal| signal.as_raw()) {
             // Also record the signal in an atomic, because the final flush of the output runs without a tokio runtime.
             register_usize(number, Arc::clone(&output_queue::SIGNAL), number.unsigned_abs() as usize)
-                .map_err(cannot("listen for signals"))?;
+                .map_err(cannot_error("listen for signals"))?;
         }
         Ok(Self(listener))
     }
@@ -157,7 +158,7 @@ impl ShutdownSignalListener {
 
     /// Waits for a second termination signal. Signals within `DUPLICATE_SIGNAL_WINDOW` of this call are ignored as
     /// repeats of the first one. Cancel safe.
-    pub async fn next_distinct(&mut self) -> ShutdownSignal {
+    pub async fn wait_for_second_signal(&mut self) -> ShutdownSignal {
         let first = Instant::now();
         loop {
             let next = self.next().await;

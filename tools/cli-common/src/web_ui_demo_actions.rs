@@ -94,7 +94,7 @@ pub struct DemoWriterStats {
 
 /// Returns a short path to the control socket via the file descriptor of `dir`. The path stays below the limit of 107
 /// bytes for Unix socket paths, however long the directory's own path is.
-pub fn short_path(dir: &File) -> String {
+pub fn control_socket_path(dir: &File) -> String {
     format!("/proc/self/fd/{}/{NAME}", dir.as_raw_fd())
 }
 
@@ -105,9 +105,9 @@ pub fn short_path(dir: &File) -> String {
 pub async fn send_command(dir: &Path, press: &DemoUiCommand) -> io::Result<DemoUiResponse> {
     let dir = File::open(dir)?;
     let exchange = async {
-        let mut stream = UnixStream::connect(short_path(&dir)).await?;
-        send(&mut stream, press).await?;
-        receive(&mut stream).await
+        let mut stream = UnixStream::connect(control_socket_path(&dir)).await?;
+        send_json(&mut stream, press).await?;
+        receive_json(&mut stream).await
     };
     timeout(CONNECTION_TIMEOUT, exchange).await?
 }
@@ -116,7 +116,7 @@ pub async fn send_command(dir: &Path, press: &DemoUiCommand) -> io::Result<DemoU
 ///
 /// # Errors
 /// Fails if the peer has closed the connection.
-pub async fn send(stream: &mut UnixStream, message: &impl Serialize) -> io::Result<()> {
+pub async fn send_json(stream: &mut UnixStream, message: &impl Serialize) -> io::Result<()> {
     stream.write_all(&serde_json::to_vec(message)?).await?;
     stream.shutdown().await
 }
@@ -125,7 +125,7 @@ pub async fn send(stream: &mut UnixStream, message: &impl Serialize) -> io::Resu
 ///
 /// # Errors
 /// Fails if the connection breaks, or the message is not a valid `T`.
-pub async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {
+pub async fn receive_json<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {
     let mut bytes = Vec::new();
     stream.take(MESSAGE_BYTES_MAX).read_to_end(&mut bytes).await?;
     Ok(serde_json::from_slice(&bytes)?)

@@ -48,7 +48,7 @@ struct Connection {
 }
 
 impl Server {
-    async fn open(&self, number: u64) -> BoxResult<Connection> {
+    async fn connect(&self, number: u64) -> BoxResult<Connection> {
         let socket = TcpStream::connect(&self.host).await.map_err(|error| {
             format!(
                 "cannot connect to {}: {error}. Is the server running, and does it allow this many connections?",
@@ -64,8 +64,8 @@ impl Server {
         Ok(Connection { socket: BufReader::new(socket), common_headers })
     }
 
-    async fn create(&self, path: &str) -> BoxResult<()> {
-        let mut connection = self.open(0).await?;
+    async fn create_stream(&self, path: &str) -> BoxResult<()> {
+        let mut connection = self.connect(0).await?;
         // Other servers need this request. sequor rejects it, and creates a topic with the first append.
         connection.send("PUT", path, TYPE, "").await?;
         match connection.send("POST", path, TYPE, "0").await? {
@@ -94,11 +94,11 @@ impl Connection {
                 return Err("the server closed a connection without a response: check its log".into());
             }
             if status == 0 {
-                status = number(line.split(' ').nth(1).unwrap_or_default(), "an HTTP status")?;
+                status = parse_number(line.split(' ').nth(1).unwrap_or_default(), "an HTTP status")?;
             } else if line == "\r\n" {
                 break;
             } else if let Some(length) = line.to_ascii_lowercase().strip_prefix("content-length:") {
-                rest = number(length.trim(), "a length")?;
+                rest = parse_number(length.trim(), "a length")?;
             }
             is_chunked |= line.to_ascii_lowercase().starts_with("transfer-encoding: chunked");
         }
@@ -114,16 +114,16 @@ impl Connection {
     }
 }
 
-fn number<T: FromStr>(text: &str, what: &str) -> BoxResult<T> {
+fn parse_number<T: FromStr>(text: &str, what: &str) -> BoxResult<T> {
     text.parse().map_err(|_| format!("`{text}` is not {what}").into())
 }
 
-fn option(name: &str) -> Option<String> {
+fn flag_value(name: &str) -> Option<String> {
     env::args().skip_while(|arg| *arg != format!("--{name}")).nth(1)
 }
 
-fn flag(name: &str, default: u64) -> BoxResult<u64> {
-    option(name).map_or(Ok(default), |value| number(&value, &format!("a number for --{name}")))
+fn numeric_flag(name: &str, default: u64) -> BoxResult<u64> {
+    flag_value(name).map_or(Ok(default), |value| parse_number(&value, &format!("a number for --{name}")))
 }
 
 const TYPE: &str = "content-type: application/json\r\n";
@@ -147,31 +147,32 @@ async fn run() -> BoxResult<String> {
     let parts = url.strip_prefix("http://").and_then(|rest| rest.split_at_checked(rest.find('/')?));
     let (host, base_path) =
         parts.ok_or("the first argument must be a URL such as http://127.0.0.1:4437/v1/log")?;
-    let lines = match option("tokens") {
+    let lines = match flag_value("tokens") {
         Some(path) => fs::read_to_string(&path).map_err(|error| format!("cannot read {path}: {error}"))?,
         None => String::new(),
     };
     let tokens = lines.lines().filter_map(|line| line.split_whitespace().nth(1)).map(str::to_owned);
     let server = Server { host: host.into(), base_path: base_path.into(), tokens: tokens.collect() };
     let run = std::process::id();
-    match flag("readers", 0)? {
-        0 => write(&server, run).await,
-        readers => read(&server, run, readers, flag("messages", 50)?).await,
+    match numeric_flag("readers", 0)? {
+        0 => measure_appends(&server, run).await,
+        readers => measure_live_reads(&server, run, readers, numeric_flag("messages", 50)?).await,
     }
 }
 
 /// Measures append throughput and latency.
-async fn write(server: &Server, run: u32) -> BoxResult<String> {
+async fn measure_appends(server: &Server, run: u32) -> BoxResult<String> {
     let base_path = &server.base_path;
-    let (in_flight, topics) = (flag("in-flight", 256)?, flag("topics", 1)?.max(1));
-    let (time, bytes) = (Duration::from_secs(flag("seconds", 10)?), flag("bytes", 100)? as usize);
+    let (in_flight, topics) = (numeric_flag("in-flight", 256)?, numeric_flag("topics", 1)?.max(1));
+    let (time, bytes) =
+        (Duration::from_secs(numeric_flag("seconds", 10)?), numeric_flag("bytes", 100)? as usize);
     for topic in 0..topics {
-        server.create(&format!("{base_path}/load-{run}-{topic}")).await?;
+        server.create_stream(&format!("{base_path}/load-{run}-{topic}")).await?;
     }
     let barrier = Arc::new(Barrier::new(in_flight as usize));
     let mut producers = JoinSet::new();
     for id in 0..in_flight {
-        let (mut connection, barrier) = (server.open(id).await?, Arc::clone(&barrier));
+        let (mut connection, barrier) = (server.connect(id).await?, Arc::clone(&barrier));
         let path = format!("{base_path}/load-{run}-{}", id % topics);
         producers.spawn(async move {
             barrier.wait().await;
@@ -207,13 +208,13 @@ async fn write(server: &Server, run: u32) -> BoxResult<String> {
 }
 
 /// Measures how long it takes until all live readers have received a message.
-async fn read(server: &Server, run: u32, readers: u64, messages: u64) -> BoxResult<String> {
+async fn measure_live_reads(server: &Server, run: u32, readers: u64, messages: u64) -> BoxResult<String> {
     let base_path = &server.base_path;
     let path = format!("{base_path}/load-read-{run}");
-    server.create(&path).await?;
+    server.create_stream(&path).await?;
     let (sender, mut receiver) = mpsc::unbounded_channel();
     for id in 0..readers {
-        let mut reader = server.open(id).await?;
+        let mut reader = server.connect(id).await?;
         let request = format!("GET {path}?offset=-1&live=sse HTTP/1.1\r\n{}\r\n", reader.common_headers);
         reader.socket.get_mut().write_all(request.as_bytes()).await?;
         let sender = sender.clone();
@@ -234,7 +235,7 @@ async fn read(server: &Server, run: u32, readers: u64, messages: u64) -> BoxResu
         receiver.recv().await.ok_or(closed)?;
     }
     // Connect only now, because servers close connections that are idle for a few seconds.
-    let mut writer = server.open(0).await?;
+    let mut writer = server.connect(0).await?;
     let mut latencies = Vec::new();
     for number in 0..messages {
         let start = Instant::now();

@@ -47,11 +47,11 @@ impl Dispatcher {
         }
 
         // A browser loads the web UI's files before the user can enter a token.
-        let needs_token = !web_ui::is_file(request.uri().path());
+        let needs_token = !web_ui::is_static_file(request.uri().path());
         let route = async |request, caller| self.route(request, caller).await.into_response();
         // Box this large future, because each request moves its future several times. Unboxed, it would also inflate
         // the future of an etcd call.
-        Box::pin(self.gateway.auth.intercept(&peer, request, needs_token, route)).await
+        Box::pin(self.gateway.auth.authenticate_and_handle(&peer, request, needs_token, route)).await
     }
 
     async fn route(
@@ -62,11 +62,11 @@ impl Dispatcher {
         let user = self.gateway.user(caller).await?;
         match request.uri().path() {
             path if log::is_log_path(path) => self.log.handle(user, request).await,
-            web_ui::LIVE_PATH => self.ui.live(&user, &request),
-            web_ui::VALUE_PATH => web_ui::full_value(&user.client, request).await,
-            web_ui::CONSOLE_PATH => web_ui::console(&user.client, request).await,
-            web_ui::BUTTON_PATH => self.ui.press(&user, request).await,
-            path => web_ui::file(request.method(), path)
+            web_ui::LIVE_PATH => self.ui.serve_live_updates(&user, &request),
+            web_ui::VALUE_PATH => web_ui::serve_full_value(&user.client, request).await,
+            web_ui::CONSOLE_PATH => web_ui::serve_console(&user.client, request).await,
+            web_ui::BUTTON_PATH => self.ui.forward_button_press(&user, request).await,
+            path => web_ui::serve_static_file(request.method(), path)
                 .ok_or_else(|| HttpError::new(404, "not found: topics are at /v1/log/TOPIC")),
         }
     }

@@ -25,9 +25,9 @@ use axum::http::Uri;
 use clap::{Parser, ValueHint};
 use sequor_cli_common::{
     arg_parsing, connection,
-    exit_codes::{CliError, CliExitCode, ErrorContext as _, cannot},
+    exit_codes::{CliError, CliExitCode, ErrorContext as _, cannot_error},
     flag_or_env::env_unless_empty,
-    global_flags::{GlobalArgs, duration},
+    global_flags::{GlobalArgs, parse_duration},
     signals::ShutdownSignalListener,
     terminal::buffered_stdout,
 };
@@ -116,7 +116,7 @@ struct Cli {
     bearer_tokens: Option<PathBuf>,
 
     /// How long a long-poll waits for the next record.
-    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = parse_duration)]
     long_poll: Duration,
 
     /// Maximum number of watches per user, at most 15000. Lock and election waiters, observers and topics with live
@@ -149,7 +149,7 @@ fn advertised_host(address: SocketAddr) -> String {
 
 /// The entry point: parses the command line and runs the gateway.
 pub fn main() -> ExitCode {
-    let cli: Cli = match arg_parsing::read() {
+    let cli: Cli = match arg_parsing::parse_args() {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
@@ -160,7 +160,7 @@ pub fn main() -> ExitCode {
         Some(LevelFilter::WARN),
         || {
             let runtime = runtime::Builder::new_multi_thread().enable_all().build();
-            let runtime = runtime.map_err(cannot("start the runtime"))?;
+            let runtime = runtime.map_err(cannot_error("start the runtime"))?;
             let done = runtime.block_on(run(cli));
             runtime.shutdown_background();
             done
@@ -173,7 +173,7 @@ async fn run(cli: Cli) -> Result<(), CliError> {
     if let Some(public) = public
         .filter(|_| cli.tls_cert.is_none() || cli.bearer_tokens.is_none() && cli.tls_client_ca.is_none())
     {
-        return Err(CliExitCode::Usage.because(format!(
+        return Err(CliExitCode::Usage.with_message(format!(
             "{public} is reachable from other machines: pass --tls-cert, --tls-key and either --bearer-tokens or \
              --tls-client-ca, or listen on 127.0.0.1"
         )));
@@ -190,11 +190,11 @@ async fn run(cli: Cli) -> Result<(), CliError> {
         Some(path) => {
             Authenticator::with_tokens(path).context(|| "cannot load the bearer tokens".to_owned())?
         }
-        None if cli.tls_client_ca.is_some() => Authenticator::without_tokens(),
+        None if cli.tls_client_ca.is_some() => Authenticator::certificates_only(),
         None => Authenticator::default(),
     };
     let mut stop = ShutdownSignalListener::listen()?;
-    let mut config = connection::config(&cli.global)?;
+    let mut config = connection::load_client_config(&cli.global)?;
     if !cli.global.request_timeout.is_explicit() {
         config.request_timeout = REQUEST_TIMEOUT;
     }
@@ -232,7 +232,7 @@ async fn run(cli: Cli) -> Result<(), CliError> {
         let server =
             KafkaServer::start(&config, auth.clone(), advertised.clone(), timeline, cli.max_watches).await?;
         listeners.push((listener, Arc::clone(kafka.insert(server)) as Arc<dyn Protocol>));
-        buffered_stdout::notice("sequor gateway", &format!("Kafka clients connect to {advertised}"));
+        buffered_stdout::print_notice("sequor gateway", &format!("Kafka clients connect to {advertised}"));
     }
 
     let url = cli.advertise.unwrap_or_else(|| format!("{scheme}://{}", advertised_host(last)));
@@ -244,9 +244,12 @@ async fn run(cli: Cli) -> Result<(), CliError> {
     });
     listeners.extend(http_listeners.into_iter().map(|listener| (listener, Arc::clone(&dispatcher))));
 
-    buffered_stdout::notice("sequor gateway", &format!("topics are at {scheme}://{first}/v1/log/TOPIC"));
-    buffered_stdout::notice("sequor gateway", &format!("serving etcd's API at {url}"));
-    buffered_stdout::notice(
+    buffered_stdout::print_notice(
+        "sequor gateway",
+        &format!("topics are at {scheme}://{first}/v1/log/TOPIC"),
+    );
+    buffered_stdout::print_notice("sequor gateway", &format!("serving etcd's API at {url}"));
+    buffered_stdout::print_notice(
         "sequor gateway",
         &format!("the web UI is at {scheme}://{}/", advertised_host(first)),
     );

@@ -43,7 +43,7 @@ pub(crate) async fn start_with_tokens(
     fs::write(&file, tokens).unwrap();
     let args = [args, &["--bearer-tokens", file.path().to_str().unwrap()]].concat();
     let admin = Client::connect(&cluster.client_config()).await.unwrap();
-    (Gateway::start_with(cluster, &args), Http::new(), admin)
+    (Gateway::start_with_args(cluster, &args), Http::new(), admin)
 }
 
 pub(crate) fn rules(text: &str) -> Vec<AclRule> {
@@ -78,7 +78,7 @@ async fn each_request_requires_its_own_acl_rule() {
             "numbered" => "1",
             body => body,
         };
-        let response = http.open(request, body).await.unwrap();
+        let response = http.send_streaming(request, body).await.unwrap();
         let (status, mut body) = (response.status().as_u16(), response.into_body());
         (status, if status >= 400 { read_until(&mut body, "\n").await } else { String::new() })
     };
@@ -88,7 +88,7 @@ async fn each_request_requires_its_own_acl_rule() {
     let (status, error_text) = send(shop, ("GET", "log", ""), 0).await;
     assert_eq!(status, 424, "{error_text}");
     assert!(error_text.contains("sequor access grant gateway 'impersonate shop'"), "{error_text}");
-    admin.allow("gateway", &rules("impersonate *, gateway *")).await.unwrap();
+    admin.acls().grant("gateway", &rules("impersonate *, gateway *")).await.unwrap();
 
     for (number, (method, path, body, required, insufficient)) in (0..).zip(REQUESTS) {
         let case = (method, path, body);
@@ -96,23 +96,23 @@ async fn each_request_requires_its_own_acl_rule() {
         let (status, error_text) = send(shop, case, number).await;
         assert_eq!(status, rejection, "{case:?} without a rule: {error_text}");
         assert!(error_text.contains("sequor access grant shop '"), "{error_text}");
-        admin.allow("shop", &rules(insufficient)).await.unwrap();
+        admin.acls().grant("shop", &rules(insufficient)).await.unwrap();
         let (status, error_text) = send(shop, case, number).await;
         assert_eq!(status, rejection, "{case:?} with `{insufficient}`: {error_text}");
-        admin.disallow("shop", &rules(insufficient)).await.unwrap();
+        admin.acls().revoke("shop", &rules(insufficient)).await.unwrap();
 
-        admin.allow("shop", &rules(required)).await.unwrap();
+        admin.acls().grant("shop", &rules(required)).await.unwrap();
         let (status, error_text) = send(shop, case, number).await;
         assert!((200..300).contains(&status), "{case:?} with `{required}`: {status} {error_text}");
-        admin.disallow("shop", &rules(required)).await.unwrap();
+        admin.acls().revoke("shop", &rules(required)).await.unwrap();
         assert_eq!(send(shop, case, number).await.0, rejection, "{case:?} after its rule was revoked");
 
         // A gateway never impersonates an administrator. A gateway with an admin certificate may do everything under
         // its own identity.
-        admin.allow("ops", &rules(&format!("admin, {required}"))).await.unwrap();
+        admin.acls().grant("ops", &rules(&format!("admin, {required}"))).await.unwrap();
         let (status, error_text) = send(ops, case, number).await;
         assert_eq!(status, rejection, "{case:?} by an administrator: {error_text}");
-        admin.disallow("ops", &rules(&format!("admin, {required}"))).await.unwrap();
+        admin.acls().revoke("ops", &rules(&format!("admin, {required}"))).await.unwrap();
         let (status, error_text) = send(None, case, number + 100).await;
         assert!((200..300).contains(&status), "{case:?} by the gateway itself: {status} {error_text}");
     }
@@ -125,7 +125,7 @@ async fn revoking_permission_disconnects_a_live_reader() {
     let cluster = Cluster::start(1).await.unwrap();
     let (gateway, http, admin) = start_with_tokens(&cluster, TOKENS, &[]).await;
     for name in ["shop", "ops"] {
-        admin.allow(name, &rules("append topic:a, read log")).await.unwrap();
+        admin.acls().grant(name, &rules("append topic:a, read log")).await.unwrap();
     }
     let send = |method: &str, path: &str, token: &str| {
         let request = Request::builder().method(method).uri(format!("{}/v1/{path}", gateway.url));
@@ -136,12 +136,12 @@ async fn revoking_permission_disconnects_a_live_reader() {
     let mut readers = Vec::new();
     for (path, token) in [("log/a", shop), ("log", shop), ("log/a", ops)] {
         let live = format!("{path}?offset=-1&live=sse");
-        let mut reader = http.open(send("GET", &live, token), "").await.unwrap().into_body();
+        let mut reader = http.send_streaming(send("GET", &live, token), "").await.unwrap().into_body();
         read_until(&mut reader, "upToDate").await;
         readers.push(reader);
     }
     let mut last = readers.pop().unwrap();
-    admin.disallow("shop", &rules("append topic:a, read log")).await.unwrap();
+    admin.acls().revoke("shop", &rules("append topic:a, read log")).await.unwrap();
     assert_eq!(http.send(send("POST", "log/a", ops), "\"news\"").await.status, 204);
     admin.append_once("lines", [sequor_client::Record::new("news")]).await.unwrap();
     for reader in &mut readers {
@@ -157,7 +157,7 @@ async fn revoking_permission_disconnects_a_live_reader() {
 async fn slow_sender_does_not_block_other_users() {
     let cluster = Cluster::start(1).await.unwrap();
     let (gateway, http, admin) = start_with_tokens(&cluster, TOKENS, &[]).await;
-    admin.allow("ops", &rules("append topic:a")).await.unwrap();
+    admin.acls().grant("ops", &rules("append topic:a")).await.unwrap();
     let address = gateway.url.strip_prefix("http://").unwrap();
     let head = "POST /v1/log/a HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\ncontent-length: 786432\r\n\
                 authorization: Bearer 0123456789abcdef0123\r\n\r\n";

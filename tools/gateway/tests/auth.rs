@@ -59,7 +59,7 @@ async fn invalid_requests_get_the_right_status_and_a_message() {
         assert_eq!(response.status, status, "{description}");
         assert!(response.body.trim_end().len() > 20, "the response has no error message: {response:?}");
     }
-    assert!(http.read(&url).await.is_empty());
+    assert!(http.read_messages(&url).await.is_empty());
     cluster.stop().await.unwrap();
 }
 
@@ -68,7 +68,7 @@ async fn requests_without_a_valid_bearer_token_are_rejected() {
     let cluster = Cluster::start(1).await.unwrap();
     let (gateway, http, client) = start_with_tokens(&cluster, "shop 0123456789abcdef0123\n", &[]).await;
     let url = format!("{}/v1/log/a", gateway.url);
-    client.allow("shop", &["append topic:a".parse().unwrap()]).await.unwrap();
+    client.acls().grant("shop", &["append topic:a".parse().unwrap()]).await.unwrap();
     assert_eq!(http.send(post(&url), "1").await.status, 401);
     let wrong = post(&url).header("authorization", "Bearer 0123456789abcdef0124");
     assert_eq!(http.send(wrong, "").await.status, 401);
@@ -88,7 +88,7 @@ async fn requests_without_a_valid_bearer_token_are_rejected() {
 async fn unauthenticated_connections_are_closed_after_a_timeout() {
     let cluster = Cluster::start(1).await.unwrap();
     let (gateway, _, admin) = start_with_tokens(&cluster, "shop 0123456789abcdef0123\n", &[]).await;
-    admin.allow("shop", &["read topic:a".parse().unwrap()]).await.unwrap();
+    admin.acls().grant("shop", &["read topic:a".parse().unwrap()]).await.unwrap();
     let address = gateway.url.strip_prefix("http://").unwrap();
     let started = Instant::now();
     let connect = async |token: &str| {
@@ -122,13 +122,13 @@ async fn unauthenticated_connections_are_closed_after_a_timeout() {
 async fn gateway_reports_its_own_missing_acl_rule() {
     let cluster = Cluster::start(1).await.unwrap();
     let context = cluster.dir().add_client("gateway", CertificateValidity::default()).unwrap();
-    let gateway = Gateway::start_with(&cluster, &["--context", context.to_str().unwrap()]);
+    let gateway = Gateway::start_with_args(&cluster, &["--context", context.to_str().unwrap()]);
     let (http, url) = (Http::new(), format!("{}/v1/log", gateway.url));
     let rejected = http.send(post(&url), "1").await;
     assert_eq!(rejected.status, 424, "{rejected:?}");
     assert!(rejected.body.contains("sequor access grant gateway 'append log'"), "{rejected:?}");
     let client = Client::connect(&cluster.client_config()).await.unwrap();
-    client.allow("gateway", &["append log".parse().unwrap()]).await.unwrap();
+    client.acls().grant("gateway", &["append log".parse().unwrap()]).await.unwrap();
     assert_eq!(http.send(post(&url), "1").await.status, 204);
     cluster.stop().await.unwrap();
 }

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use sequor_cli_common::free_ports::free_addresses;
 
 /// Runs `sequor dev` in the directory `here`, with its gateway at the given address.
-pub(crate) fn dev(here: &Path, gateway: SocketAddr, args: &[&str]) -> Output {
+pub(crate) fn run_dev(here: &Path, gateway: SocketAddr, args: &[&str]) -> Output {
     let mut dev = Command::new(Path::new(env!("CARGO_BIN_EXE_sequor-gateway")).with_file_name("sequor"));
     dev.current_dir(here).env("SEQUOR_GATEWAY_LISTEN", gateway.to_string()).arg("dev").args(args);
     dev.output().expect("`cargo test --workspace` builds sequor, too")
@@ -33,7 +33,7 @@ fn gateway_pid(here: &Path) -> Option<Pid> {
 fn dev_prints_the_gateway_url_and_restarts_a_killed_gateway() {
     let (here, addresses) = (tempfile::tempdir().unwrap(), free_addresses(2).unwrap());
     let (here, listen, gateway) = (here.path(), addresses[0].to_string(), addresses[1]);
-    let started = dev(here, gateway, &["--detach", "--brokers", "1", "--listen", &listen]);
+    let started = run_dev(here, gateway, &["--detach", "--brokers", "1", "--listen", &listen]);
     let first = gateway_pid(here).inspect(|first| kill_process(*first, Signal::KILL).unwrap());
     let is_back =
         || gateway_pid(here).is_some_and(|now| Some(now) != first) && TcpStream::connect(gateway).is_ok();
@@ -42,7 +42,7 @@ fn dev_prints_the_gateway_url_and_restarts_a_killed_gateway() {
         sleep(Duration::from_millis(20));
     }
     let was_back = is_back();
-    assert!(dev(here, gateway, &["--stop"]).status.success());
+    assert!(run_dev(here, gateway, &["--stop"]).status.success());
     assert!(
         String::from_utf8_lossy(&started.stderr).contains(&format!("http://{gateway}/v1/log/")),
         "{started:?}"

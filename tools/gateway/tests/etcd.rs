@@ -28,11 +28,11 @@ pub(crate) struct Etcd {
     pub(crate) token: &'static str,
 }
 
-pub(crate) fn bytes(text: &str) -> String {
+pub(crate) fn to_base64(text: &str) -> String {
     STANDARD.encode(text)
 }
 
-pub(crate) fn text(value: &Value) -> String {
+pub(crate) fn from_base64(value: &Value) -> String {
     String::from_utf8(STANDARD.decode(value.as_str().unwrap_or_default()).unwrap()).unwrap()
 }
 
@@ -42,16 +42,17 @@ pub(crate) fn number(value: &Value) -> i64 {
 
 /// Returns a request for the keys with the prefix `NAME/`, plus the fields in `more`.
 pub(crate) fn prefix_request(name: &str, mut more: Value) -> Value {
-    (more["key"], more["range_end"]) = (bytes(&format!("{name}/")).into(), bytes(&format!("{name}0")).into());
+    (more["key"], more["range_end"]) =
+        (to_base64(&format!("{name}/")).into(), to_base64(&format!("{name}0")).into());
     more
 }
 
 fn keys(kvs: &Value) -> Vec<String> {
-    kvs.as_array().into_iter().flatten().map(|kv| text(&kv["key"])).collect()
+    kvs.as_array().into_iter().flatten().map(|kv| from_base64(&kv["key"])).collect()
 }
 
 impl Etcd {
-    pub(crate) fn at(gateway: &Gateway) -> Self {
+    pub(crate) fn for_gateway(gateway: &Gateway) -> Self {
         Self { http: Http::new(), url: gateway.url.clone(), token: "" }
     }
 
@@ -69,7 +70,7 @@ impl Etcd {
 
     /// Puts a key and returns the revision.
     pub(crate) async fn put(&self, key: &str, value: &str) -> i64 {
-        let put = self.call("kv/put", json!({ "key": bytes(key), "value": bytes(value) })).await;
+        let put = self.call("kv/put", json!({ "key": to_base64(key), "value": to_base64(value) })).await;
         number(&put.unwrap()["header"]["revision"])
     }
 
@@ -79,7 +80,7 @@ impl Etcd {
 
     pub(crate) async fn stream(&self, path: &str, body: &str) -> Lines {
         let request = self.request(path).header("grpc-metadata-hasleader", "true");
-        Lines(self.http.open(request, body).await.unwrap().into_body())
+        Lines(self.http.send_streaming(request, body).await.unwrap().into_body())
     }
 }
 
@@ -108,15 +109,17 @@ impl Lines {
     }
 
     /// Reads the next `count` events, formatted like `a/1=one`.
-    pub(crate) async fn events(&mut self, count: usize) -> Vec<String> {
+    pub(crate) async fn read_events(&mut self, count: usize) -> Vec<String> {
         let mut all = Vec::new();
         while all.len() < count {
             let message = self.next().await;
             assert!(message["canceled"].is_null() && message["error"].is_null(), "{message}");
             all.extend(message["events"].as_array().into_iter().flatten().map(|event| {
                 match event["type"].as_str() {
-                    Some(kind) => format!("{} {kind}", text(&event["kv"]["key"])),
-                    None => format!("{}={}", text(&event["kv"]["key"]), text(&event["kv"]["value"])),
+                    Some(kind) => format!("{} {kind}", from_base64(&event["kv"]["key"])),
+                    None => {
+                        format!("{}={}", from_base64(&event["kv"]["key"]), from_base64(&event["kv"]["value"]))
+                    }
                 }
             }));
         }
@@ -128,7 +131,7 @@ pub(crate) async fn start(brokers: u64) -> (Cluster, Gateway, Etcd, Client) {
     let cluster = Cluster::start(brokers).await.unwrap();
     let (gateway, client) =
         (Gateway::start(&cluster), Client::connect(&cluster.client_config()).await.unwrap());
-    let etcd = Etcd::at(&gateway);
+    let etcd = Etcd::for_gateway(&gateway);
     (cluster, gateway, etcd, client)
 }
 
@@ -143,23 +146,27 @@ async fn etcd_api_shares_keys_and_fences_and_hides_internal_keys() {
     let revision = etcd.put("a", "one").await;
     assert_eq!(client.kv().get("a").await.unwrap().unwrap().modified.0.cast_signed(), revision);
     let lock = client.lock("deploy").fence(FenceScope::Prefix("deploy/".into())).acquire().await.unwrap();
-    let rejected = etcd.call("kv/put", json!({ "key": bytes("deploy/x") })).await.unwrap_err();
+    let rejected = etcd.call("kv/put", json!({ "key": to_base64("deploy/x") })).await.unwrap_err();
     assert!(rejected.starts_with("sequor: "), "{rejected}");
     lock.kv().put("deploy/x", "1").await.unwrap();
 
     let all = json!({ "key": "AA==", "rangeEnd": "AA==", "limit": 0, "sort_order": "NONE", "unknown": null });
     assert_eq!(keys(&etcd.call("kv/range", all).await.unwrap()["kvs"]), ["a", "deploy/x"]);
     let deleted =
-        etcd.call("kv/deleterange", json!({ "key": "AA==", "range_end": bytes("b") })).await.unwrap();
-    assert_eq!((number(&deleted["deleted"]), client.holders("deploy").await.unwrap().len()), (1, 1));
+        etcd.call("kv/deleterange", json!({ "key": "AA==", "range_end": to_base64("b") })).await.unwrap();
+    assert_eq!((number(&deleted["deleted"]), client.locks().holders("deploy").await.unwrap().len()), (1, 1));
     for (path, request, error) in [
-        ("kv/put", json!({ "key": bytes("\0lock") }), "reserved"),
+        ("kv/put", json!({ "key": to_base64("\0lock") }), "reserved"),
         (
             "kv/put",
-            json!({ "key": "YQ==", "value": bytes(&"x".repeat(1 << 20)) }),
+            json!({ "key": "YQ==", "value": to_base64(&"x".repeat(1 << 20)) }),
             "etcdserver: request is too large",
         ),
-        ("kv/put", json!({ "key": bytes(&"x".repeat(4097)) }), "key is 4097 bytes, but the limit is 4096"),
+        (
+            "kv/put",
+            json!({ "key": to_base64(&"x".repeat(4097)) }),
+            "key is 4097 bytes, but the limit is 4096",
+        ),
         ("kv/txn", json!({ "failure": [{ "request_txn": {} }] }), "etcdserver: not capable"),
         ("kv/range", json!({ "key": "YQ==", "sort_target": 9 }), "etcdserver: invalid sort option"),
         ("kv/range", json!({ "key": 7 }), "wrong type"),
@@ -180,11 +187,11 @@ async fn responses_larger_than_a_broker_message_are_complete() {
         etcd.put(key, &"x".repeat(400_000)).await;
     }
     let ops = json!([
-        { "request_put": { "key": bytes("a/0") } },
-        { "request_delete_range": { "key": bytes("a/4") } },
+        { "request_put": { "key": to_base64("a/0") } },
+        { "request_delete_range": { "key": to_base64("a/4") } },
         { "request_range": prefix_request("a", json!({ "sort_target": "CREATE", "sort_order": "DESCEND" })) },
-        { "request_put": { "key": bytes("a/5") } },
-        { "request_delete_range": { "key": bytes("a/1"), "range_end": bytes("a/5"), "prev_kv": true } },
+        { "request_put": { "key": to_base64("a/5") } },
+        { "request_delete_range": { "key": to_base64("a/1"), "range_end": to_base64("a/5"), "prev_kv": true } },
     ]);
     let done = etcd.call("kv/txn", json!({ "success": ops })).await.unwrap();
     assert_eq!(keys(&done["responses"][2]["response_range"]["kvs"]), ["a/0", "a/3", "a/2", "a/1"]);
@@ -210,7 +217,7 @@ async fn paging_at_an_old_revision_counts_the_keys_once_per_gateway() {
     const PAGE: i64 = 500;
     let (cluster, _gateway, etcd, client) = start(1).await;
     let second = Gateway::start(&cluster);
-    let gateways = [etcd, Etcd::at(&second)];
+    let gateways = [etcd, Etcd::for_gateway(&second)];
     let key = |at: i64| format!("k/{at:05}");
     let mut revision = 0;
     for first in (0..KEYS).step_by(4000) {
@@ -221,7 +228,7 @@ async fn paging_at_an_old_revision_counts_the_keys_once_per_gateway() {
     client.kv().delete(KeyRange::one(key(8000))).await.unwrap();
     let count = async |etcd: &Etcd, from: &str, until: &str, order: &str, revision: u64| {
         let range = json!({
-            "key": bytes(from), "range_end": bytes(until), "limit": PAGE, "sort_order": order, "revision": revision
+            "key": to_base64(from), "range_end": to_base64(until), "limit": PAGE, "sort_order": order, "revision": revision
         });
         number(&etcd.call("kv/range", range).await.unwrap()["count"])
     };
@@ -247,8 +254,8 @@ async fn paging_at_an_old_revision_counts_the_keys_once_per_gateway() {
 async fn oversized_txn_response_reports_the_limit_and_the_commit() {
     let (_cluster, _gateway, etcd, client) = start(1).await;
     client.kv().put("large", vec![0; 950_000]).await.unwrap();
-    let mut ops = vec![json!({ "request_range": { "key": bytes("large") } }); 300];
-    ops.push(json!({ "request_put": { "key": bytes("mark") } }));
+    let mut ops = vec![json!({ "request_range": { "key": to_base64("large") } }); 300];
+    ops.push(json!({ "request_put": { "key": to_base64("mark") } }));
     let error = etcd.call("kv/txn", json!({ "success": ops })).await.map(drop).unwrap_err();
     let revision = client.kv().get("mark").await.unwrap().unwrap().modified;
     assert!(error.contains(&format!("committed at revision {revision},")), "{error}");
@@ -260,16 +267,16 @@ async fn watch_from_a_compacted_revision_replays_from_the_log_where_possible() {
     let (_cluster, _gateway, etcd, _) = start(1).await;
     let first = etcd.put("a/1", "one").await;
     etcd.put("a/1", "two").await;
-    etcd.call("kv/deleterange", json!({ "key": bytes("a/1") })).await.unwrap();
+    etcd.call("kv/deleterange", json!({ "key": to_base64("a/1") })).await.unwrap();
     etcd.put("b/1", "one").await;
     etcd.call("kv/deleterange", prefix_request("b", json!({}))).await.unwrap();
     let last = etcd.put("a/2", "three").await;
     etcd.call("kv/compaction", json!({ "revision": last })).await.unwrap();
 
     let mut whole = etcd.watch(prefix_request("a", json!({ "start_revision": 1 }))).await;
-    assert_eq!(whole.events(4).await, ["a/1=one", "a/1=two", "a/1 DELETE", "a/2=three"]);
+    assert_eq!(whole.read_events(4).await, ["a/1=one", "a/1=two", "a/1 DELETE", "a/2=three"]);
     let mut cut = etcd.watch(prefix_request("b", json!({ "start_revision": first }))).await;
-    assert_eq!(cut.events(1).await, ["b/1=one"]);
+    assert_eq!(cut.read_events(1).await, ["b/1=one"]);
     let mut with_previous =
         etcd.watch(prefix_request("a", json!({ "start_revision": first, "prev_kv": true }))).await;
     assert_eq!(with_previous.next().await["created"], true);
@@ -309,7 +316,7 @@ async fn progress_response_follows_all_earlier_events_and_precedes_later_ones() 
 async fn locks_and_watches_survive_leader_and_gateway_failures() {
     let (cluster, mut first, one, _) = start(3).await;
     let second = Gateway::start(&cluster);
-    let other = Etcd::at(&second);
+    let other = Etcd::for_gateway(&second);
     let members = one.call("cluster/member/list", json!({})).await.unwrap();
     let urls =
         members["members"].as_array().unwrap().iter().map(|member| member["clientURLs"][0].as_str().unwrap());
@@ -322,17 +329,17 @@ async fn locks_and_watches_survive_leader_and_gateway_failures() {
     assert_eq!(again.unwrap_err(), "etcdserver: lease already exists");
     let mut queue = other.watch(prefix_request("l", json!({}))).await;
     assert_eq!(queue.next().await["created"], true);
-    let take = |lease| json!({ "name": bytes("l"), "lease": lease });
-    assert_eq!(text(&one.call("lock/lock", take(77)).await.unwrap()["key"]), "l/4d");
+    let take = |lease| json!({ "name": to_base64("l"), "lease": lease });
+    assert_eq!(from_base64(&one.call("lock/lock", take(77)).await.unwrap()["key"]), "l/4d");
     // A waiter that disconnects is removed from the queue.
     tokio::select! {
         taken = one.call("lock/lock", take(78)) => panic!("{taken:?}"),
-        events = queue.events(2) => assert_eq!(events, ["l/4d=", "l/4e="]),
+        events = queue.read_events(2) => assert_eq!(events, ["l/4d=", "l/4e="]),
     }
-    assert_eq!(queue.events(1).await, ["l/4e DELETE"]);
+    assert_eq!(queue.read_events(1).await, ["l/4e DELETE"]);
 
     let meanwhile = async {
-        assert_eq!(queue.events(1).await, ["l/4e="]);
+        assert_eq!(queue.read_events(1).await, ["l/4e="]);
         first.kill();
         cluster.kill(cluster.leader().await.unwrap()).await.unwrap();
         other.call("lease/revoke", json!({ "ID": "77" })).await.unwrap();
@@ -352,20 +359,20 @@ async fn locks_and_watches_survive_leader_and_gateway_failures() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_limit_rejects_only_requests_that_need_a_new_watch() {
     let cluster = Cluster::start(1).await.unwrap();
-    let gateway = Gateway::start_with(&cluster, &["--max-watches", "2"]);
-    let (etcd, http) = (Etcd::at(&gateway), Http::new());
+    let gateway = Gateway::start_with_args(&cluster, &["--max-watches", "2"]);
+    let (etcd, http) = (Etcd::for_gateway(&gateway), Http::new());
     let url = |path: &str| format!("{}/v1/{path}", gateway.url);
     let live = |name: &str, kind: &str| Request::get(url(&format!("log/{name}?offset=now&live={kind}")));
     create_topic(&cluster, "followed").await;
     create_topic(&cluster, "other").await;
     let mut watch = etcd.watch(prefix_request("l", json!({}))).await;
     assert_eq!(watch.next().await["created"], true);
-    let first_reader = http.open(live("followed", "sse"), "").await.unwrap();
+    let first_reader = http.send_streaming(live("followed", "sse"), "").await.unwrap();
 
     // A free lock needs no watch, and all readers of a topic share one.
-    let lock = json!({ "name": bytes("l") });
+    let lock = json!({ "name": to_base64("l") });
     etcd.call("lock/lock", lock.clone()).await.unwrap();
-    let mut second_reader = http.open(live("followed", "sse"), "").await.unwrap().into_body();
+    let mut second_reader = http.send_streaming(live("followed", "sse"), "").await.unwrap().into_body();
     let rejected = etcd.watch(prefix_request("l", json!({}))).await.next().await;
     assert_eq!(rejected["canceled"], true);
     let mut errors = vec![
@@ -380,12 +387,12 @@ async fn watch_limit_rejects_only_requests_that_need_a_new_watch() {
         errors.push(rejected.body);
     }
     assert!(errors.iter().all(|error| error.contains("limit of 2 watches")), "{errors:#?}");
-    let queue = watch.events(5).await;
+    let queue = watch.read_events(5).await;
     assert_eq!(queue.iter().filter(|event| event.ends_with("DELETE")).count(), 2, "rejected waiters leave");
 
     assert_eq!(http.send(producer_append(&url("log/followed"), "p", 0, 0), "\"news\"").await.status, 200);
     for path in ["log/followed", "log"] {
-        assert_eq!(http.read(&url(path)).await, ["news"]);
+        assert_eq!(http.read_messages(&url(path)).await, ["news"]);
     }
     read_until(&mut second_reader, "news").await;
     drop((first_reader, second_reader));
@@ -404,7 +411,7 @@ async fn a_write_that_fails_with_no_leader_is_never_committed() {
     let mut rejected = Vec::new();
     for key in ["first", "second"] {
         let request = etcd.request("kv/put").header("grpc-metadata-hasleader", "true");
-        let error = etcd.http.send(request, &json!({ "key": bytes(key) }).to_string()).await.body;
+        let error = etcd.http.send(request, &json!({ "key": to_base64(key) }).to_string()).await.body;
         if !error.contains("request timed out") {
             assert!(error.contains("etcdserver: no leader"), "{error}");
             rejected.push(key);
@@ -430,11 +437,11 @@ async fn acls_apply_to_every_key_including_keys_attached_to_a_lease() {
     for (name, rule) in
         [("gateway", "impersonate *"), ("shop", "write keys:shop/"), ("ops", "write keys:ops/")]
     {
-        admin.allow(name, &[rule.parse::<AclRule>().unwrap()]).await.unwrap();
+        admin.acls().grant(name, &[rule.parse::<AclRule>().unwrap()]).await.unwrap();
     }
     let [anonymous, wrong, shop, ops] =
-        ["", "no token of anybody", SHOP, OPS].map(|token| Etcd { token, ..Etcd::at(&gateway) });
-    let read = || json!({ "key": bytes("shop/1") });
+        ["", "no token of anybody", SHOP, OPS].map(|token| Etcd { token, ..Etcd::for_gateway(&gateway) });
+    let read = || json!({ "key": to_base64("shop/1") });
     assert_eq!(anonymous.call("kv/range", read()).await.unwrap_err(), "etcdserver: user name is empty");
     assert_eq!(wrong.call("kv/range", read()).await.unwrap_err(), "etcdserver: invalid auth token");
     let log_in = |name| anonymous.call("auth/authenticate", json!({ "name": name, "password": SHOP }));
@@ -442,7 +449,7 @@ async fn acls_apply_to_every_key_including_keys_attached_to_a_lease() {
     assert_eq!(log_in("shop").await.unwrap()["token"], SHOP);
 
     let lease = json!({ "ID": shop.call("lease/grant", json!({ "TTL": 600 })).await.unwrap()["ID"] });
-    shop.call("kv/put", json!({ "key": bytes("shop/1"), "lease": lease["ID"] })).await.unwrap();
+    shop.call("kv/put", json!({ "key": to_base64("shop/1"), "lease": lease["ID"] })).await.unwrap();
     for (path, request) in [
         ("kv/range", read()),
         ("kv/txn", json!({ "compare": [read()] })),
@@ -456,7 +463,7 @@ async fn acls_apply_to_every_key_including_keys_attached_to_a_lease() {
     let rejected = ops.watch(read()).await.next().await;
     assert!(rejected["cancel_reason"].as_str().unwrap().contains("code = PermissionDenied"), "{rejected}");
     assert_eq!(ops.call("lease/timetolive", lease.clone()).await.unwrap()["grantedTTL"], "600");
-    admin.allow("ops", &[AclRule::Compact]).await.unwrap();
+    admin.acls().grant("ops", &[AclRule::Compact]).await.unwrap();
     ops.call("kv/compaction", json!({ "revision": 2 })).await.unwrap();
     shop.call("lease/revoke", lease.clone()).await.unwrap();
     assert_eq!(shop.call("lease/revoke", lease).await.unwrap_err(), "etcdserver: requested lease not found");

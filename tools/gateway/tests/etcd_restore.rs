@@ -29,7 +29,7 @@ fn etcdctl(endpoint: &str, command_line: &str, input: &[u8]) -> Output {
     child.wait_with_output().unwrap()
 }
 
-fn json(endpoint: &str, command_line: &str) -> Value {
+fn etcdctl_json(endpoint: &str, command_line: &str) -> Value {
     let output = etcdctl(endpoint, &format!("-w json {command_line}"), b"");
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{command_line}: {output:?}"))
 }
@@ -61,13 +61,13 @@ fn restore_preserves_revisions_and_leases_and_reports_oversized_keys() {
         sequor(&format!("restore --etcd db new --brokers 1 --listen {broker}")).output().unwrap()
     };
 
-    let lease = json(&old, "lease grant 600")["ID"].as_u64().unwrap();
+    let lease = etcdctl_json(&old, "lease grant 600")["ID"].as_u64().unwrap();
     let many: String = (1..=100).map(|at| format!("put many/{at} {}\n", "x".repeat(at * 100))).collect();
     assert!(etcdctl(&old, "txn", format!("\n{many}\n\n").as_bytes()).status.success());
     for command_line in
         ["put a 1", "put a 2", "put gone 1", &format!("put leased 1 --lease {lease:x}"), "del gone"]
     {
-        json(&old, command_line);
+        etcdctl_json(&old, command_line);
     }
     for (key, bytes) in [("long", 900_000), ("too-long", 1_200_000)] {
         assert!(etcdctl(&old, &format!("put {key}"), &vec![b'x'; bytes]).status.success());
@@ -76,7 +76,7 @@ fn restore_preserves_revisions_and_leases_and_reports_oversized_keys() {
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("such as too-long"), "{rejected:?}");
     assert!(!rejected.status.success() && !here.path().join("new").exists());
 
-    let newest = json(&old, "del too-long")["header"]["revision"].as_u64().unwrap();
+    let newest = etcdctl_json(&old, "del too-long")["header"]["revision"].as_u64().unwrap();
     etcdctl(&old, &format!("compact --physical {newest}"), b"");
     let restored = restore();
     assert!(
@@ -84,11 +84,11 @@ fn restore_preserves_revisions_and_leases_and_reports_oversized_keys() {
         "{restored:?}"
     );
     let _dev = Server(sequor("dev --data new").stdout(Stdio::null()).spawn().unwrap());
-    let (before, after) = (json(&old, "get --from-key a"), json(&new, "get --from-key a"));
+    let (before, after) = (etcdctl_json(&old, "get --from-key a"), etcdctl_json(&new, "get --from-key a"));
     assert!(before["kvs"] == after["kvs"] && after["count"] == 103);
-    assert!(json(&new, "put a 3")["header"]["revision"].as_u64().unwrap() > newest);
-    json(&new, &format!("lease revoke {lease:x}"));
-    assert!(json(&new, "get leased")["kvs"].is_null());
+    assert!(etcdctl_json(&new, "put a 3")["header"]["revision"].as_u64().unwrap() > newest);
+    etcdctl_json(&new, &format!("lease revoke {lease:x}"));
+    assert!(etcdctl_json(&new, "get leased")["kvs"].is_null());
 
     let whole = fs::read(here.path().join("db")).unwrap();
     fs::write(here.path().join("db"), &whole[..whole.len() - 4096]).unwrap();

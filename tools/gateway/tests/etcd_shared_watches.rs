@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::{
     access_control::start_with_tokens,
-    etcd::{Etcd, Lines, broker_counters, bytes, number, prefix_request, start, text},
+    etcd::{Etcd, Lines, broker_counters, from_base64, number, prefix_request, start, to_base64},
 };
 
 /// Opens one stream with a watch for each of `requests`, and waits until all are created. Their IDs count from 0.
@@ -24,7 +24,7 @@ async fn watch_all(etcd: &Etcd, requests: impl IntoIterator<Item = Value>) -> Li
 }
 
 fn key_request(key: &str) -> Value {
-    json!({ "key": bytes(key) })
+    json!({ "key": to_base64(key) })
 }
 
 fn events(response: &Value) -> impl Iterator<Item = &Value> {
@@ -77,7 +77,8 @@ async fn watches_from_the_past_have_no_gap_or_repeat_while_their_feeds_merge_and
             let response = lines.next_line().await;
             assert!(response["canceled"].is_null(), "{response}");
             seen.extend(
-                events(&response).map(|it| (text(&it["prev_kv"]["value"]), text(&it["kv"]["value"]))),
+                events(&response)
+                    .map(|it| (from_base64(&it["prev_kv"]["value"]), from_base64(&it["kv"]["value"]))),
             );
         }
         let previous = |round: usize| round.checked_sub(1).map(|it| it.to_string()).unwrap_or_default();
@@ -87,7 +88,7 @@ async fn watches_from_the_past_have_no_gap_or_repeat_while_their_feeds_merge_and
         let mut streams = Vec::new();
         for key in 0..KEYS {
             let request =
-                json!({ "key": bytes(&format!("k/{key}")), "start_revision": first, "prev_kv": true });
+                json!({ "key": to_base64(&format!("k/{key}")), "start_revision": first, "prev_kv": true });
             streams.push(watch_all(&etcd, [request]).await);
         }
         streams
@@ -117,7 +118,7 @@ async fn a_client_that_does_not_read_delays_no_other_and_misses_nothing() {
     for _ in 0..24 {
         client.kv().put("a/large", vec![0; 500_000]).await.unwrap();
         let revision = etcd.put("a/small", "").await;
-        assert_eq!(fast.events(1).await, ["a/small="]);
+        assert_eq!(fast.read_events(1).await, ["a/small="]);
         written.push(revision);
     }
     let mut received = Vec::new();
@@ -140,10 +141,10 @@ async fn shared_watches_follow_the_acl_of_their_user() {
     let (gateway, _, admin) = start_with_tokens(&cluster, &format!("shop {SHOP}\nops {OPS}\n"), &args).await;
     let rule = |rule: &str| rule.parse::<AclRule>().unwrap();
     let narrow: Vec<_> = (0..PREFIXES).map(|at| rule(&format!("read keys:/{at}/"))).collect();
-    admin.allow("gateway", &[rule("impersonate *")]).await.unwrap();
-    admin.allow("ops", &narrow).await.unwrap();
-    admin.allow("shop", &[rule("read keys:/"), rule("read keys:/1/")]).await.unwrap();
-    let [shop, ops] = [SHOP, OPS].map(|token| Etcd { token, ..Etcd::at(&gateway) });
+    admin.acls().grant("gateway", &[rule("impersonate *")]).await.unwrap();
+    admin.acls().grant("ops", &narrow).await.unwrap();
+    admin.acls().grant("shop", &[rule("read keys:/"), rule("read keys:/1/")]).await.unwrap();
+    let [shop, ops] = [SHOP, OPS].map(|token| Etcd { token, ..Etcd::for_gateway(&gateway) });
     let requests = |count| (0..count).map(|at| key_request(&format!("/{at}/key")));
     let (mut of_shop, mut of_ops) =
         (watch_all(&shop, requests(20)).await, watch_all(&ops, requests(PREFIXES)).await);
@@ -152,7 +153,7 @@ async fn shared_watches_follow_the_acl_of_their_user() {
     let rejected = ops.watch(key_request("/secret")).await.next_line().await;
     assert!(rejected["cancel_reason"].as_str().unwrap().contains("PermissionDenied"), "{rejected}");
 
-    admin.disallow("shop", &[rule("read keys:/")]).await.unwrap();
+    admin.acls().revoke("shop", &[rule("read keys:/")]).await.unwrap();
     for id in [1, 2, PREFIXES - 1] {
         admin.kv().put(format!("/{id}/key"), "").await.unwrap();
         let response = of_ops.next_line().await;

@@ -55,7 +55,7 @@ async fn two_gateways_write_to_one_topic_concurrently() {
     for producer in producers.collect::<Vec<_>>() {
         producer.await.unwrap();
     }
-    assert_exactly_once(&http.read(&urls[1]).await, (0..8).map(|id| (id, 150)));
+    assert_exactly_once(&http.read_messages(&urls[1]).await, (0..8).map(|id| (id, 150)));
 
     // A gateway that has never seen the producer recognizes its last 16 requests and their bodies.
     let third = Gateway::start(&cluster);
@@ -105,8 +105,8 @@ async fn messages_are_stored_once_when_leaders_and_gateways_are_killed() {
     for producer in producers {
         producer.await.unwrap();
     }
-    assert_exactly_once(&http.read(&urls[1]).await, (0..8).step_by(2).map(|id| (id, 300)));
-    assert_exactly_once(&http.read(&logs[1]).await, (0..8).map(|id| (id, 300)));
+    assert_exactly_once(&http.read_messages(&urls[1]).await, (0..8).step_by(2).map(|id| (id, 300)));
+    assert_exactly_once(&http.read_messages(&logs[1]).await, (0..8).map(|id| (id, 300)));
     cluster.stop().await.unwrap();
 }
 
@@ -123,6 +123,6 @@ async fn an_append_waits_for_a_leader() {
         assert_eq!(stored.status, 200, "{stored:?}");
         cluster.restart(leader).await.unwrap();
     }
-    assert_eq!(http.read(&url).await, [0, 1, 2]);
+    assert_eq!(http.read_messages(&url).await, [0, 1, 2]);
     cluster.stop().await.unwrap();
 }

@@ -37,10 +37,10 @@ pub(crate) struct Gateway {
 impl Gateway {
     /// Starts a gateway and waits until it is ready.
     pub(crate) fn start(cluster: &Cluster) -> Self {
-        Self::start_with(cluster, &[])
+        Self::start_with_args(cluster, &[])
     }
 
-    pub(crate) fn start_with(cluster: &Cluster, args: &[&str]) -> Self {
+    pub(crate) fn start_with_args(cluster: &Cluster, args: &[&str]) -> Self {
         Self::run(Command::new(env!("CARGO_BIN_EXE_sequor-gateway")), cluster, ANY_PORT, args)
     }
 
@@ -50,7 +50,7 @@ impl Gateway {
     }
 
     /// Starts a gateway with the given limit of open files.
-    pub(crate) fn start_with_files(cluster: &Cluster, files: usize) -> Self {
+    pub(crate) fn start_with_file_limit(cluster: &Cluster, files: usize) -> Self {
         let mut shell = Command::new("sh");
         let line = format!("ulimit -n {files} && exec \"$0\" \"$@\"");
         shell.args(["-c", &line, env!("CARGO_BIN_EXE_sequor-gateway")]);
@@ -59,7 +59,7 @@ impl Gateway {
 
     fn run(mut program: Command, cluster: &Cluster, address: SocketAddr, args: &[&str]) -> Self {
         let mut process = program
-            .env("SEQUOR_CONTEXT", cluster.dir().context())
+            .env("SEQUOR_CONTEXT", cluster.dir().context_path())
             .args(["--listen", &address.to_string()])
             .args(args)
             .stderr(Stdio::piped())
@@ -123,7 +123,7 @@ impl Http {
 
     /// Sends a request. Returns `None` if the connection fails.
     pub(crate) async fn try_send(&self, request: Builder, body: &str) -> Option<HttpResponse> {
-        let response = self.open(request, body).await?;
+        let response = self.send_streaming(request, body).await?;
         let (parts, body) = response.into_parts();
         let body = timeout(TIMEOUT, body.collect()).await.expect("the body arrives in time").ok()?;
         let body = String::from_utf8(body.to_bytes().to_vec()).unwrap();
@@ -135,13 +135,17 @@ impl Http {
     }
 
     /// Sends a request and returns the response with its body still streaming.
-    pub(crate) async fn open(&self, request: Builder, body: &str) -> Option<hyper::Response<Incoming>> {
+    pub(crate) async fn send_streaming(
+        &self,
+        request: Builder,
+        body: &str,
+    ) -> Option<hyper::Response<Incoming>> {
         let request = request.body(Full::new(Bytes::copy_from_slice(body.as_bytes()))).unwrap();
         timeout(TIMEOUT, self.0.request(request)).await.expect("the gateway responds in time").ok()
     }
 
     /// Reads all messages of the log or a topic.
-    pub(crate) async fn read(&self, url: &str) -> Vec<serde_json::Value> {
+    pub(crate) async fn read_messages(&self, url: &str) -> Vec<serde_json::Value> {
         let (mut all, mut offset) = (Vec::new(), "-1".to_owned());
         loop {
             let page = self.send(Request::get(format!("{url}?offset={offset}")), "").await;
@@ -157,7 +161,7 @@ impl Http {
 
 pub(crate) async fn create_topic(cluster: &Cluster, name: &str) {
     let client = sequor_client::Client::connect(&cluster.client_config()).await.unwrap();
-    client.create_topic(name, TopicRetention::default()).await.unwrap();
+    client.topics().create(name, TopicRetention::default()).await.unwrap();
 }
 
 /// Builds an append request without a producer.

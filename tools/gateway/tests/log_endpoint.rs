@@ -26,7 +26,7 @@ async fn http_and_native_producers_share_one_name_and_the_native_one_fences() {
     }
     // A sequence gap is rejected, even for an unknown producer.
     assert_eq!(http.send(producer_append(&urls[0], "new", 0, 1), "1").await.status, 409);
-    assert!(client.lookup("new").await.unwrap().is_none());
+    assert!(client.producers().get("new").await.unwrap().is_none());
 
     // A native client that opens the same producer continues after these records, and fences the HTTP producer.
     let own = client.producer("shop/eu").open().await.unwrap();
@@ -47,12 +47,12 @@ async fn http_and_native_producers_share_one_name_and_the_native_one_fences() {
     assert_eq!(values[150..], ["cluster", "still open"]);
     assert_eq!(client.end().await.unwrap().end, Offset(152));
 
-    let shop = client.lookup("shop/eu").await.unwrap().unwrap();
-    client.retire(shop.id, shop.epoch).await.unwrap();
+    let shop = client.producers().get("shop/eu").await.unwrap().unwrap();
+    client.producers().retire(shop.id, shop.epoch).await.unwrap();
     assert_eq!(send(0, 0, 150, "1").await.0, 410);
 
     // After the producer is deleted, the same request counts as a new write.
-    assert!(client.delete_producer("shop/eu").await.unwrap());
+    assert!(client.producers().delete("shop/eu").await.unwrap());
     assert_eq!(send(0, 1, 0, "\"back\"").await, (200, current(1)));
     assert_eq!(send(1, 1, 0, "\"back\"").await, (204, current(1)));
     cluster.stop().await.unwrap();
@@ -91,7 +91,7 @@ async fn fenced_log_requires_the_current_fencing_token() {
         assert_eq!(send(Some(old), Some("shop"), 100).await, 423, "the lock has a new holder");
         assert_eq!(send(Some(second.token().0), Some("shop"), 100).await, 200);
         second.release().await.unwrap();
-        client.remove_fence(scope).await.unwrap();
+        client.fences().remove(scope).await.unwrap();
     }
     cluster.stop().await.unwrap();
 }
@@ -128,7 +128,7 @@ async fn record_readers_and_value_readers_can_read_concurrently() {
     let gateway = Gateway::start(&cluster);
     let (http, url) = (Http::new(), format!("{}/v1/log?offset=-1", gateway.url));
     let live = async |more: &str| {
-        http.open(Request::get(format!("{url}&live=sse{more}")), "").await.unwrap().into_body()
+        http.send_streaming(Request::get(format!("{url}&live=sse{more}")), "").await.unwrap().into_body()
     };
     let (mut values, mut records) = (live("").await, live("&show=records").await);
     read_until(&mut values, "upToDate").await;

@@ -14,7 +14,7 @@ async fn live_readers_get_each_message_once_from_any_gateway() {
     let http = Http::new();
     let (write, read) = (format!("{}/v1/log/chat", writing.url), format!("{}/v1/log/chat", reading.url));
     create_topic(&cluster, "chat").await;
-    let open = || http.open(Request::get(format!("{read}?offset=-1&live=sse")), "");
+    let open = || http.send_streaming(Request::get(format!("{read}?offset=-1&live=sse")), "");
     let mut readers: Vec<_> =
         join_all((0..20).map(|_| open())).await.into_iter().map(|one| one.unwrap().into_body()).collect();
     for reader in &mut readers {
@@ -31,7 +31,7 @@ async fn live_readers_get_each_message_once_from_any_gateway() {
     }
 
     // Deleting a topic ends the responses of its live readers.
-    Client::connect(&cluster.client_config()).await.unwrap().delete_topic("chat").await.unwrap();
+    Client::connect(&cluster.client_config()).await.unwrap().topics().delete("chat").await.unwrap();
     for reader in &mut readers {
         assert_eq!(read_to_end(reader).await, "");
     }
@@ -47,7 +47,7 @@ async fn http_and_native_clients_read_each_others_records() {
     let client = Client::connect(&cluster.client_config()).await.unwrap();
     client.append_once("lines", ["a line", r#"{"id": 1}"#].map(sequor_client::Record::new)).await.unwrap();
     let mut reader =
-        http.open(Request::get(format!("{url}?offset=-1&live=sse")), "").await.unwrap().into_body();
+        http.send_streaming(Request::get(format!("{url}?offset=-1&live=sse")), "").await.unwrap().into_body();
     read_until(&mut reader, "upToDate").await;
     for number in 0..150 {
         let stored = http.send(producer_append(&url, "shop", 0, number), &format!("[{number}, \"x\"]")).await;
@@ -59,7 +59,7 @@ async fn http_and_native_clients_read_each_others_records() {
     let too_old = http.send(producer_append(&url, "shop", 0, 133), "[133, \"x\"]").await;
     assert_eq!((too_old.status.as_u16(), too_old.header("producer-expected-seq")), (409, Some("150")));
     assert_eq!(http.send(producer_append(&url, "shop", 0, 140), "4").await.status, 403);
-    let read = http.read(&url).await;
+    let read = http.read_messages(&url).await;
     assert_eq!(read.len(), 302);
     assert_eq!(read[..4], ["a line".into(), serde_json::json!({"id": 1}), 0.into(), "x".into()]);
     read_until(&mut reader, "[149,\"x\"]").await;
@@ -71,7 +71,7 @@ async fn http_and_native_clients_read_each_others_records() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_report_the_end_a_cached_page_and_offsets_out_of_range() {
     let cluster = Cluster::start(1).await.unwrap();
-    let gateway = Gateway::start_with(&cluster, &["--long-poll", "50ms"]);
+    let gateway = Gateway::start_with_args(&cluster, &["--long-poll", "50ms"]);
     let http = Http::new();
     let url = format!("{}/v1/log", gateway.url);
     let get = async |offset: &str| http.send(Request::get(format!("{url}?offset={offset}")), "").await;
@@ -89,7 +89,7 @@ async fn reads_report_the_end_a_cached_page_and_offsets_out_of_range() {
     let cached = Request::get(&url).header("if-none-match", get("-1").await.header("etag").unwrap());
     assert_eq!(http.send(cached, "").await.status, 304);
 
-    Client::connect(&cluster.client_config()).await.unwrap().trim(Offset(2)).await.unwrap();
+    Client::connect(&cluster.client_config()).await.unwrap().cluster().trim_log(Offset(2)).await.unwrap();
     assert_eq!(get("-1").await.body, "[2]");
     assert_eq!(get(&end.replace("3_", "1_")).await.status, 410);
     assert_eq!(get(&end.replace("3_", "4_")).await.status, 400);

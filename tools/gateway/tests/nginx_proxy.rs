@@ -122,7 +122,7 @@ async fn nginx_retries_requests_that_a_killed_gateway_did_not_respond_to() {
         gateway.kill();
         // A live reader receives each message immediately, from the surviving gateway.
         let live = Request::get(format!("{url}?offset=now&live=sse"));
-        read_until(&mut http.open(live, "").await.unwrap().into_body(), "producer").await;
+        read_until(&mut http.send_streaming(live, "").await.unwrap().into_body(), "producer").await;
         *gateway = Gateway::start_at(&cluster, at);
         // nginx may already have failed over a request from the first gateway to the second, which is still serving it.
         // Killing the second gateway now would leave no upstream for that request, so wait until the producers make
@@ -141,7 +141,7 @@ async fn nginx_retries_requests_that_a_killed_gateway_did_not_respond_to() {
     for producer in producers {
         sent.push(producer.await.unwrap());
     }
-    assert_exactly_once(&http.read(&url).await, sent.into_iter().enumerate());
+    assert_exactly_once(&http.read_messages(&url).await, sent.into_iter().enumerate());
 
     let last = http.send(Request::get(format!("{url}?offset=now")), "").await;
     let next = last.header("stream-next-offset").unwrap();

@@ -35,7 +35,7 @@ async fn frozen_gateway_blocks_no_other_and_resumes_correctly() {
     let url = |gateway: &Gateway| format!("{}/v1/log/orders", gateway.url);
     let (http, frozen_url, url) = (Http::new(), url(&frozen), url(&other));
     assert_eq!(http.send(producer_append(&frozen_url, "a", 0, 0), "0").await.status, 200);
-    let live = http.open(Request::get(format!("{frozen_url}?offset=-1&live=sse")), "").await;
+    let live = http.send_streaming(Request::get(format!("{frozen_url}?offset=-1&live=sse")), "").await;
     let mut reader = live.unwrap().into_body();
     read_until(&mut reader, "upToDate").await;
     let before = leadership(&cluster);
@@ -52,14 +52,14 @@ async fn frozen_gateway_blocks_no_other_and_resumes_correctly() {
     }
     // A proxy would retry the request on the other gateway.
     assert_eq!(http.send(producer_append(&url, "a", 0, 1), "1").await.status, 200);
-    assert_eq!(http.read(&url).await.len(), 102);
+    assert_eq!(http.read_messages(&url).await.len(), 102);
     assert_eq!(leadership(&cluster), before, "no election must have happened");
 
     frozen.signal(Signal::CONT);
     assert_eq!(held.await.unwrap().status, 204, "the write was already stored through the other gateway");
     assert_eq!(http.send(producer_append(&frozen_url, "a", 0, 2), "\"end\"").await.status, 200);
     assert_eq!(read_until(&mut reader, "\"end\"").await.matches(&large).count(), 100);
-    assert_eq!(http.read(&frozen_url).await.len(), 103);
+    assert_eq!(http.read_messages(&frozen_url).await.len(), 103);
     cluster.stop().await.unwrap();
 }
 
@@ -95,7 +95,7 @@ async fn raw_exchange(address: &str, request: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flooded_gateway_rejects_connections_while_others_keep_serving() {
     let cluster = Cluster::start(3).await.unwrap();
-    let (flooded, other) = (Gateway::start_with_files(&cluster, FILES), Gateway::start(&cluster));
+    let (flooded, other) = (Gateway::start_with_file_limit(&cluster, FILES), Gateway::start(&cluster));
     let (http, url) = (Http::new(), format!("{}/v1/log/a", other.url));
     let address = flooded.url.strip_prefix("http://").unwrap();
     let too_long = format!("GET / HTTP/1.1\r\nhost: localhost\r\nx: {}", "x".repeat(100 << 10));
@@ -118,7 +118,7 @@ async fn flooded_gateway_rejects_connections_while_others_keep_serving() {
     for number in 0..100 {
         assert_eq!(http.send(producer_append(&url, "b", 0, number), "1").await.status, 200);
     }
-    assert_eq!(http.read(&url).await.len(), 100);
+    assert_eq!(http.read_messages(&url).await.len(), 100);
     assert_eq!(leadership(&cluster), before, "no election must have happened");
 
     drop(flood);
@@ -129,6 +129,6 @@ async fn flooded_gateway_rejects_connections_while_others_keep_serving() {
         }
     };
     timeout(TIMEOUT, served).await.expect("the gateway serves requests again");
-    assert_eq!(http.read(&url).await.len(), 101);
+    assert_eq!(http.read_messages(&url).await.len(), 101);
     cluster.stop().await.unwrap();
 }

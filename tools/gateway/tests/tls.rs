@@ -60,11 +60,15 @@ fn start_gateway(cluster: &Cluster, dir: &Path, ca: &Ca) -> Gateway {
         fs::write(dir.join(flag), pem).unwrap();
         format!("--{flag}={}", dir.join(flag).display())
     });
-    Gateway::start_with(cluster, &[&KAFKA_LISTEN[..], &args.each_ref().map(String::as_str)].concat())
+    Gateway::start_with_args(cluster, &[&KAFKA_LISTEN[..], &args.each_ref().map(String::as_str)].concat())
 }
 
 /// Sends an HTTP request without a body, and returns the status code. It is empty if the connection fails.
-async fn status(mut socket: TlsStream<TcpStream>, method_and_path: &str, headers: &str) -> String {
+async fn request_status_code(
+    mut socket: TlsStream<TcpStream>,
+    method_and_path: &str,
+    headers: &str,
+) -> String {
     let request =
         format!("{method_and_path} HTTP/1.1\r\nhost: gateway\r\nconnection: close\r\n{headers}\r\n");
     let mut response = Vec::new();
@@ -77,7 +81,7 @@ async fn a_client_certificate_is_a_principal_in_every_protocol() {
     let (cluster, dir, ca) = (Cluster::start(1).await.unwrap(), tempfile::tempdir().unwrap(), Ca::new());
     let (gateway, foreign_ca) = (start_gateway(&cluster, dir.path(), &ca), Ca::new());
     let admin = Client::connect(&cluster.client_config()).await.unwrap();
-    admin.allow("shop", &rules("read log, read state, append topic:orders")).await.unwrap();
+    admin.acls().grant("shop", &rules("read log, read state, append topic:orders")).await.unwrap();
     for (user, request, headers, expected) in [
         (Some((&ca, "shop")), "GET /v1/log", "", "200"),
         (Some((&ca, "shop")), "POST /v3/lease/leases", "", "200"),
@@ -91,7 +95,7 @@ async fn a_client_certificate_is_a_principal_in_every_protocol() {
     ] {
         let socket = ca.connect(&gateway.url, user).await.unwrap();
         assert_eq!(
-            status(socket, request, headers).await,
+            request_status_code(socket, request, headers).await,
             expected,
             "{:?} {request} {headers}",
             user.map(|it| it.1)

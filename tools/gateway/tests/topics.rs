@@ -29,7 +29,8 @@ async fn concurrent_appends_and_retries_through_two_gateways_are_stored_once() {
             assert!(response.header("stream-next-offset").unwrap().starts_with(&format!("{end:016}_")));
         }
     }
-    let mut read: Vec<_> = http.read(&urls[0]).await.iter().map(|value| value.as_u64().unwrap()).collect();
+    let mut read: Vec<_> =
+        http.read_messages(&urls[0]).await.iter().map(|value| value.as_u64().unwrap()).collect();
     read[..300].sort_unstable();
     assert!(read.into_iter().eq(0..end));
     cluster.stop().await.unwrap();
@@ -54,11 +55,12 @@ async fn reader_gets_topic_offsets_and_an_error_once_the_topic_is_deleted() {
             .contains(r#""topic":"orders","topic_offset":0,"log_offset":1"#)
     );
     let resume = format!("{url}?offset={}", written.header("stream-next-offset").unwrap());
-    let mut live = http.open(Request::get(format!("{resume}&live=sse")), "").await.unwrap().into_body();
+    let mut live =
+        http.send_streaming(Request::get(format!("{resume}&live=sse")), "").await.unwrap().into_body();
     http.send(post(&url), "2").await;
     read_until(&mut live, "[2]").await;
     assert_eq!(get(&resume).await.body, "[2]");
-    Client::connect(&cluster.client_config()).await.unwrap().delete_topic("orders").await.unwrap();
+    Client::connect(&cluster.client_config()).await.unwrap().topics().delete("orders").await.unwrap();
     assert_eq!(get(&resume).await.status, 410);
     http.send(post(&url), r#"["new","new","new"]"#).await;
     assert_eq!(get(&resume).await.status, 410);

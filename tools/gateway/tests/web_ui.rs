@@ -14,33 +14,35 @@ use tokio::time::timeout;
 
 use crate::{
     access_control::start_with_tokens,
-    dev_cluster::dev,
+    dev_cluster::run_dev,
     gateway_harness::{Gateway, Http},
 };
 
 /// A client of the web UI's live update stream.
 struct LiveFeed {
     body: Incoming,
-    rest: Vec<u8>,
+    unparsed_bytes: Vec<u8>,
 }
 
 impl LiveFeed {
     async fn open(http: &Http, request: Builder) -> Self {
-        let response = http.open(request, "").await.unwrap();
+        let response = http.send_streaming(request, "").await.unwrap();
         assert_eq!(response.status(), 200);
-        Self { body: response.into_body(), rest: Vec::new() }
+        Self { body: response.into_body(), unparsed_bytes: Vec::new() }
     }
 
     /// Reads lines until the value at a JSON pointer satisfies `is_wanted`, and returns that value.
-    async fn until(&mut self, pointer: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
+    async fn read_until(&mut self, pointer: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
         let mut last = Value::Null;
         let reading = async {
             loop {
-                let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') else {
-                    self.rest.extend(self.body.frame().await.unwrap().unwrap().into_data().unwrap());
+                let Some(end) = self.unparsed_bytes.iter().position(|byte| *byte == b'\n') else {
+                    self.unparsed_bytes
+                        .extend(self.body.frame().await.unwrap().unwrap().into_data().unwrap());
                     continue;
                 };
-                let line: Value = serde_json::from_slice(self.rest.drain(..=end).as_slice()).unwrap();
+                let line: Value =
+                    serde_json::from_slice(self.unparsed_bytes.drain(..=end).as_slice()).unwrap();
                 let Some(part) = line.pointer(pointer) else { continue };
                 last = part.clone();
                 if is_wanted(part) {
@@ -73,8 +75,8 @@ async fn web_ui_shows_only_what_the_users_current_acl_allows() {
     );
 
     let rules = ["read state", "read log", "read keys:"].map(|rule| rule.parse().unwrap());
-    admin.allow("ops", &rules).await.unwrap();
-    admin.allow("shop", &["read topic:a".parse().unwrap()]).await.unwrap();
+    admin.acls().grant("ops", &rules).await.unwrap();
+    admin.acls().grant("shop", &["read topic:a".parse().unwrap()]).await.unwrap();
     admin.kv().put("secret", "value").await.unwrap();
     let _held = admin.lock("secret").acquire().await.unwrap();
     admin.producer("orders").open().await.unwrap().append(Record::new("secret")).await.unwrap();
@@ -82,12 +84,12 @@ async fn web_ui_shows_only_what_the_users_current_acl_allows() {
     let has_secret = |part: &Value| part.to_string().contains("secret");
     // Data that was read for one user is not shown to another.
     let mut ops = LiveFeed::open(&http, live("fedcba9876543210")).await;
-    ops.until("/overview/locks", has_secret).await;
+    ops.read_until("/overview/locks", has_secret).await;
     let rejected = async || {
         for pointer in ["/log", "/keys", "/overview/locks", "/overview/groups", "/overview/schedules"] {
             let part = LiveFeed::open(&http, live("0123456789abcdef"))
                 .await
-                .until(pointer, shows_permission_error)
+                .read_until(pointer, shows_permission_error)
                 .await;
             assert!(!has_secret(&part), "{part}");
         }
@@ -100,11 +102,11 @@ async fn web_ui_shows_only_what_the_users_current_acl_allows() {
     // This connection stays open, so later ones receive the cached feed.
     let _shop = LiveFeed::open(&http, live("0123456789abcdef")).await;
     rejected().await;
-    admin.allow("shop", &rules).await.unwrap();
+    admin.acls().grant("shop", &rules).await.unwrap();
     for pointer in ["/log", "/keys", "/overview/locks"] {
-        LiveFeed::open(&http, live("0123456789abcdef")).await.until(pointer, has_secret).await;
+        LiveFeed::open(&http, live("0123456789abcdef")).await.read_until(pointer, has_secret).await;
     }
-    admin.disallow("shop", &rules).await.unwrap();
+    admin.acls().revoke("shop", &rules).await.unwrap();
     rejected().await;
 }
 
@@ -126,16 +128,16 @@ async fn web_ui_shows_the_latest_records_and_a_filter_finds_older_ones() {
     };
     let (mut all, mut some) =
         (LiveFeed::open(&http, live("")).await, LiveFeed::open(&http, live("?producer=rare%2F")).await);
-    let latest = all.until("/log/records", |_| true).await;
+    let latest = all.read_until("/log/records", |_| true).await;
     assert_eq!(offsets(&latest), Vec::from_iter(251..=300));
     assert_eq!([&latest[0]["sequence"], &latest[49]["sequence"]], [250, 299]);
     let expected = serde_json::json!([
         { "offset": 0, "timestamp_ms": 7, "producer": "rare/1", "sequence": 0, "key": "k", "value": "a\\u{1b}b" }
     ]);
-    assert_eq!(some.until("/log/records", |_| true).await, expected);
+    assert_eq!(some.read_until("/log/records", |_| true).await, expected);
     rare.append(Record::new("again")).await.unwrap();
-    all.until("/log/records", |records| offsets(records) == Vec::from_iter(252..=301)).await;
-    some.until("/log/records", |records| offsets(records) == [0, 301]).await;
+    all.read_until("/log/records", |records| offsets(records) == Vec::from_iter(252..=301)).await;
+    some.read_until("/log/records", |records| offsets(records) == [0, 301]).await;
 
     let press = Request::post(format!("{}/page/press", gateway.url)).header("origin", &gateway.url);
     assert_eq!(
@@ -155,7 +157,7 @@ async fn web_ui_lists_the_keys_with_a_prefix() {
     }
     let keys = async |prefix: &str| -> Vec<_> {
         let request = Request::get(format!("{}/page/live?prefix={prefix}", gateway.url));
-        let rows = LiveFeed::open(&http, request).await.until("/keys/rows", |_| true).await;
+        let rows = LiveFeed::open(&http, request).await.read_until("/keys/rows", |_| true).await;
         rows.as_array().unwrap().iter().map(|row| row["key"].clone()).collect()
     };
     assert_eq!(keys("").await, ["a", "b/1", "b0"]);
@@ -202,8 +204,8 @@ async fn buttons_require_same_origin_and_the_dev_socket_is_owner_only() {
     let (here, listen, gateway) =
         (top.path().join("deep".repeat(30)), addresses[0].to_string(), addresses[1]);
     fs::create_dir(&here).unwrap();
-    let started = dev(&here, gateway, &["--detach", "--brokers", "1", "--listen", &listen]);
-    let running = StopOnDrop(|| drop(dev(&here, gateway, &["--stop"])));
+    let started = run_dev(&here, gateway, &["--detach", "--brokers", "1", "--listen", &listen]);
+    let running = StopOnDrop(|| drop(run_dev(&here, gateway, &["--stop"])));
     let (own, http, socket) = (format!("http://{gateway}"), Http::new(), here.join("sequor-dev/dev.sock"));
     assert!(
         String::from_utf8_lossy(&started.stderr).contains(&format!("the web UI is at {own}/\n")),

@@ -6,9 +6,9 @@ use std::time::Duration;
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
-    global_flags::session_ttl,
+    global_flags::parse_session_ttl,
     process_lifecycle::print_progress,
-    slow_operation_notice::with_progress,
+    slow_operation_notice::with_wait_notices,
     terminal::buffered_stdout,
 };
 use sequor_client::Client;
@@ -18,9 +18,9 @@ use crate::{
     database::DatabaseAddress,
     lock_wait::acquire_runner,
     migration_files::ScriptDirectives,
-    options::{MigrationSetArgs, TargetArgs, script_name},
+    options::{MigrationSetArgs, TargetArgs, parse_script_name},
     reconcile_with_database,
-    up::{nothing_published, position_of},
+    up::{nothing_published_error, script_position},
 };
 
 #[derive(Debug, clap::Args)]
@@ -37,7 +37,7 @@ pub(crate) struct DownArgs {
     #[command(flatten)]
     target_args: TargetArgs,
     /// Revert all scripts after this one.
-    #[arg(long, value_name = "SCRIPT", value_parser = script_name)]
+    #[arg(long, value_name = "SCRIPT", value_parser = parse_script_name)]
     to: Option<String>,
 }
 
@@ -57,24 +57,25 @@ pub(crate) struct DeleteArgs {
     #[command(flatten)]
     set: MigrationSetArgs,
     /// How long other runners wait if this machine or its connection dies: 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_session_ttl)]
     ttl: Duration,
 }
 
 pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliError> {
     let migrator = Migrator::new(client, &args.set.name);
     if migrator.migrations().await?.is_empty() {
-        return Err(nothing_published(&args.set.name));
+        return Err(nothing_published_error(&args.set.name));
     }
     let mut reader = migrator.event_reader().await?;
     let mut run = acquire_runner(&migrator, args.target_args.ttl).await?;
     let concurrent_events = reader.read().await?;
     let (all, mut undone) = (migrator.migrations().await?, Vec::new());
     let names = all.iter().map(|migration| &migration.script.name);
-    let first = args.to.as_ref().map(|to| position_of(to, names)).transpose()?.map(|kept| kept + 1);
+    let first = args.to.as_ref().map(|to| script_position(to, names)).transpose()?.map(|kept| kept + 1);
     for address in args.target_args.databases.addresses() {
         reconcile_with_database::read_states(address, &args.set.name).await?;
-        let (mut target, db_state) = args.target_args.take_over(address, &migrator, &mut run, &all).await?;
+        let (mut target, db_state) =
+            args.target_args.take_over_database(address, &migrator, &mut run, &all).await?;
         let changes = concurrent_events.iter().filter_map(|entry| match &entry.event {
             MigrationEvent::Started { .. } | MigrationEvent::Failed { .. } => None,
             change => Some(change.script_and_database()),
@@ -82,20 +83,20 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
         let mut changes =
             changes.filter(|(_, database)| first.is_none() && *database == db_state.identity.to_string());
         if let Some((script, _)) = changes.next_back() {
-            return Err(CliExitCode::Precondition.because(format!(
+            return Err(CliExitCode::Precondition.with_message(format!(
                 "nothing was reverted in {}: another runner applied or reverted {script} while this command \
                  waited. Check `sequor migrate status`, and pass --to with the newest script to keep",
                 target.display_name
             )));
         }
-        let states = &db_state.states;
+        let states = &db_state.script_states;
         let done = all.iter().skip(first.unwrap_or(0)).rev();
         let done = done.filter(|migration| states.contains_key(&migration.script.name));
         let to_revert: Vec<_> = done.take(if first.is_some() { usize::MAX } else { 1 }).collect();
         // Check all scripts first, to avoid a partial rollback.
         if let Some(irreversible) = to_revert.iter().find(|migration| migration.script.down.is_none()) {
             let text = format!("{} cannot be reverted: it has no down script", irreversible.script.name);
-            return Err(CliExitCode::Precondition.because(text));
+            return Err(CliExitCode::Precondition.with_message(text));
         }
         to_revert.iter().try_for_each(|migration| db_state.check_digest(migration))?;
         if to_revert.is_empty() {
@@ -105,7 +106,7 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
             let (script, database) = (migration.script.name.clone(), target.display_name.clone());
             let down = migration.script.down.as_deref().unwrap_or_default();
             let context = format!("{script} in {database}");
-            with_progress(&context, target.revert_script(&script, down, &states[&script]))
+            with_wait_notices(&context, target.revert_script(&script, down, &states[&script]))
                 .await
                 .context(|| context)?;
             buffered_stdout::print_best_effort(&format!("{script}  {database}  reverted\n"))?;
@@ -123,8 +124,10 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
 
 /// Warns if a reverted script still prevents old application versions from starting.
 async fn warn_if_old_versions_blocked(migrator: &Migrator, migration: &Migration) -> Result<(), CliError> {
-    let Some(min_version) = ScriptDirectives::parse(&migration.script.up).min_version else { return Ok(()) };
-    let others = migrator.started_in(migration).await?;
+    let Some(min_version) = ScriptDirectives::parse(&migration.script.up).min_app_version else {
+        return Ok(());
+    };
+    let others = migrator.databases_that_started(migration).await?;
     if !others.is_empty() {
         print_progress(&format!(
             "versions below {min_version} still cannot start: {} is applied to {}. Revert it there too or, if \
@@ -163,11 +166,11 @@ fn find_database(name: &str, all: &[RegisteredDatabase]) -> Result<RegisteredDat
     };
     match &all.iter().filter(matches_name).cloned().collect::<Vec<_>>()[..] {
         [one] => Ok(one.clone()),
-        [] => Err(CliExitCode::Precondition.because(format!(
+        [] => Err(CliExitCode::Precondition.with_message(format!(
             "the cluster has no record of database {name}. Known databases: {}",
             reconcile_with_database::format_names(all)
         ))),
-        several => Err(CliExitCode::Precondition.because(format!(
+        several => Err(CliExitCode::Precondition.with_message(format!(
             "the address is ambiguous, because several databases have had this address: {}. Specify the databases \
              that no longer exist by their IDs; `sequor migrate why` shows what was applied to each, and when",
             reconcile_with_database::format_names(several)

@@ -83,7 +83,7 @@ enum Command {
 
 /// The entry point: parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
-    let Cli { global, command } = match arg_parsing::read() {
+    let Cli { global, command } = match arg_parsing::parse_args() {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
@@ -108,7 +108,7 @@ async fn run(command: Command, global: &GlobalArgs) -> Result<(), CliError> {
         Command::Resolve(args) => {
             with_client(global, async |client| mark_applied::resolve(args, client).await).await
         }
-        Command::Why(args) => status::why(args, global).await,
+        Command::Why(args) => status::run_why_command(args, global).await,
     }
 }
 

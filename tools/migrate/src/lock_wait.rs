@@ -35,7 +35,7 @@ pub(crate) async fn acquire_runner(
 ) -> Result<MigrationRunner, MigratorError> {
     let acquire = async {
         loop {
-            match migrator.acquire(connection::process_name(), ttl).await {
+            match migrator.acquire_runner(connection::process_name(), ttl).await {
                 Err(error) if is_outage(&error) => sleep(POLL_INTERVAL).await,
                 result => return result,
             }
@@ -53,7 +53,7 @@ async fn report_other_runners(migrator: &Migrator) -> Infallible {
         (migrator.event_reader().await.ok(), None, false);
     loop {
         sleep(POLL_INTERVAL).await;
-        let runner = migrator.runner().await;
+        let runner = migrator.current_runner_name().await;
         match &runner {
             Ok(Some(runner))
                 if reported_runner.as_ref() != Some(runner) && *runner != connection::process_name() =>

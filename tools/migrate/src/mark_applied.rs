@@ -15,11 +15,11 @@ use sequor_migrate_state::{Migration, MigrationScript, Migrator};
 use crate::{
     lock_wait::acquire_runner,
     migration_files::{self, ScriptDirectives},
-    options::{MigrationSetArgs, TargetArgs, script_name},
+    options::{MigrationSetArgs, TargetArgs, parse_script_name},
     publish_scripts::{ScriptDiff, in_published_order},
     reconcile_with_database,
     target_database::ForeignMigrationHistory,
-    up::position_of,
+    up::script_position,
 };
 
 #[derive(Debug, clap::Args)]
@@ -39,7 +39,7 @@ pub(crate) struct AdoptArgs {
     #[command(flatten)]
     target_args: TargetArgs,
     /// Record this script and all earlier ones as applied, regardless of another tool's history.
-    #[arg(long, value_name = "SCRIPT", value_parser = script_name)]
+    #[arg(long, value_name = "SCRIPT", value_parser = parse_script_name)]
     up_to: Option<String>,
 }
 
@@ -50,7 +50,7 @@ Examples:
   sequor migrate resolve 0009_detach --again --name shop --database postgres://shop@db/shop")]
 pub(crate) struct ResolveArgs {
     /// The script that contains the interrupted statement.
-    #[arg(value_parser = script_name)]
+    #[arg(value_parser = parse_script_name)]
     script: String,
     #[command(flatten)]
     set: MigrationSetArgs,
@@ -73,14 +73,14 @@ struct OperatorResolution {
 }
 
 pub(crate) async fn run(args: AdoptArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let local_scripts = migration_files::read(&args.directory)?;
+    let local_scripts = migration_files::read_scripts(&args.directory)?;
     with_client(global, async |client| adopt(args, &local_scripts, client).await).await
 }
 
 async fn adopt(args: AdoptArgs, local_scripts: &[MigrationScript], client: &Client) -> Result<(), CliError> {
     let migrator = Migrator::new(client, &args.set.name);
     let names = local_scripts.iter().map(|script| &script.name);
-    let up_to = args.up_to.as_ref().map(|name| position_of(name, names)).transpose()?;
+    let up_to = args.up_to.as_ref().map(|name| script_position(name, names)).transpose()?;
     let mut run = acquire_runner(&migrator, args.target_args.ttl).await?;
     ScriptDiff::between(&migrator.migrations().await?, local_scripts)
         .publish(&migrator, Some(&run), true)
@@ -89,7 +89,7 @@ async fn adopt(args: AdoptArgs, local_scripts: &[MigrationScript], client: &Clie
     let all = in_published_order(&published, local_scripts)?;
     for address in args.target_args.databases.addresses() {
         let (mut target, db_state) =
-            args.target_args.take_over(address, &migrator, &mut run, &published).await?;
+            args.target_args.take_over_database(address, &migrator, &mut run, &published).await?;
         let other = target.foreign_history(local_scripts.iter()).await?;
         let database = target.display_name.clone();
         let (done, source): (Vec<&Migration>, String) = match (up_to, other) {
@@ -100,20 +100,22 @@ async fn adopt(args: AdoptArgs, local_scripts: &[MigrationScript], client: &Clie
                 (done.collect(), connection::process_name())
             }
             (None, None) => {
-                return Err(CliExitCode::Precondition.because(format!(
+                return Err(CliExitCode::Precondition.with_message(format!(
                     "{database} has no history from another tool: pass --up-to to specify which scripts are applied"
                 )));
             }
-            (None, Some(ForeignMigrationHistory { tool, failed: stuck, .. })) if !stuck.is_empty() => {
-                return Err(CliExitCode::Precondition.because(format!(
+            (None, Some(ForeignMigrationHistory { tool, failed_versions: stuck, .. }))
+                if !stuck.is_empty() =>
+            {
+                return Err(CliExitCode::Precondition.with_message(format!(
                     "according to {tool}'s history in {database}, migration {} failed or was interrupted: check \
                      how much of it was applied, fix that, and then pass --up-to to specify which scripts are \
                      applied",
                     stuck.join(", ")
                 )));
             }
-            (None, Some(history)) if history.applied.is_empty() => {
-                return Err(CliExitCode::Precondition.because(format!(
+            (None, Some(history)) if history.applied_versions.is_empty() => {
+                return Err(CliExitCode::Precondition.with_message(format!(
                     "according to {}'s history in {database}, no migration is applied: check the database, and \
                      pass --up-to to specify which scripts are applied",
                     history.tool
@@ -125,17 +127,17 @@ async fn adopt(args: AdoptArgs, local_scripts: &[MigrationScript], client: &Clie
             ),
         };
         for migration in
-            done.into_iter().filter(|migration| !db_state.states.contains_key(&migration.script.name))
+            done.into_iter().filter(|migration| !db_state.script_states.contains_key(&migration.script.name))
         {
-            target.adopt(&migration.script).await?;
+            target.mark_applied(&migration.script).await?;
             let script = &migration.script.name;
             let what = match up_to {
                 Some(_) => "recorded as applied without running it (--up-to)".to_owned(),
                 None => format!("already applied, according to {source}"),
             };
             buffered_stdout::print_best_effort(&format!("{script}  {database}  {what}\n"))?;
-            let min_version = ScriptDirectives::parse(&migration.script.up).min_version;
-            run.adopt(migration, &db_state.identity, &source, min_version).await?;
+            let min_version = ScriptDirectives::parse(&migration.script.up).min_app_version;
+            run.record_adoption(migration, &db_state.identity, &source, min_version).await?;
         }
     }
     Ok(())
@@ -152,16 +154,17 @@ pub(crate) async fn resolve(args: ResolveArgs, client: &Client) -> Result<(), Cl
     }
     let mut run = acquire_runner(&migrator, args.target_args.ttl).await?;
     let all = migrator.migrations().await?;
-    let migration = &all[position_of(&args.script, all.iter().map(|migration| &migration.script.name))?];
+    let migration = &all[script_position(&args.script, all.iter().map(|migration| &migration.script.name))?];
     for (address, before) in before {
-        let (mut target, db_state) = args.target_args.take_over(address, &migrator, &mut run, &all).await?;
+        let (mut target, db_state) =
+            args.target_args.take_over_database(address, &migrator, &mut run, &all).await?;
         let (script, database) = (&args.script, &target.display_name);
-        let Some(state) = db_state.states.get(script).filter(|state| state.is_in_doubt) else {
+        let Some(state) = db_state.script_states.get(script).filter(|state| state.is_in_doubt) else {
             return Err(CliExitCode::Precondition
-                .because(format!("{script} has no statement with an unknown outcome in {database}")));
+                .with_message(format!("{script} has no statement with an unknown outcome in {database}")));
         };
         if before.as_ref() != Some(state) {
-            return Err(CliExitCode::Precondition.because(format!(
+            return Err(CliExitCode::Precondition.with_message(format!(
                 "another runner continued {script} in {database} while this command waited, so nothing was \
                  recorded: `sequor migrate up` shows which statement is unresolved now"
             )));

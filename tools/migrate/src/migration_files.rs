@@ -34,7 +34,7 @@ struct FileName {
     /// The components of the version number.
     version: Vec<u64>,
     /// The name under which the script is published.
-    name: String,
+    script_name: String,
     direction: Direction,
 }
 
@@ -47,18 +47,20 @@ pub(crate) fn normalize_name(text: &str) -> String {
 }
 
 fn io_error(what: &str, path: &Path) -> impl FnOnce(io::Error) -> CliError {
-    move |error| CliExitCode::Usage.because(format!("cannot {what} {}", path.display())).caused_by(&error)
+    move |error| {
+        CliExitCode::Usage.with_message(format!("cannot {what} {}", path.display())).caused_by(&error)
+    }
 }
 
 fn usage_error(path: &Path, what: &str) -> CliError {
-    CliExitCode::Usage.because(format!("{}{what}", path.display()))
+    CliExitCode::Usage.with_message(format!("{}{what}", path.display()))
 }
 
 /// Writes the order file into the directory, so that a new migration set gets the same order. Returns its path.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub(crate) fn save_order<'a>(
+pub(crate) fn write_order_file<'a>(
     directory: &Path,
     names: impl Iterator<Item = &'a str>,
 ) -> Result<PathBuf, CliError> {
@@ -78,7 +80,7 @@ fn apply_order_file(directory: &Path, scripts: &mut [MigrationScript]) -> Result
     let lines: Vec<_> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let names: BTreeSet<_> = scripts.iter().map(|script| &*script.name).collect();
     if let Some(line) = lines.iter().find(|line| !names.contains(**line)) {
-        return Err(CliExitCode::Usage.because(format!(
+        return Err(CliExitCode::Usage.with_message(format!(
             "{}: {line:?} is not a script in this directory: regenerate the file with `sequor migrate publish \
              --save-order`",
             path.display()
@@ -93,14 +95,14 @@ fn apply_order_file(directory: &Path, scripts: &mut [MigrationScript]) -> Result
 ///
 /// # Errors
 /// Fails if the directory has no scripts, or if a script is unreadable or has no version number.
-pub(crate) fn read(directory: &Path) -> Result<Vec<MigrationScript>, CliError> {
+pub(crate) fn read_scripts(directory: &Path) -> Result<Vec<MigrationScript>, CliError> {
     let mut ups: BTreeMap<(Vec<u64>, String), (String, Option<String>)> = BTreeMap::new();
     let mut downs: BTreeMap<(Vec<u64>, String), (String, PathBuf)> = BTreeMap::new();
     for (file, path) in script_files(directory)? {
         if file.starts_with("R__") {
             return Err(usage_error(&path, ": repeatable migrations are not supported; give it a number"));
         }
-        let Some(FileName { version, name, direction }) = FileName::parse(&file) else {
+        let Some(FileName { version, script_name: name, direction }) = FileName::parse(&file) else {
             let what = ": a migration's file name must start with a number, such as 0001_create_orders.sql or \
                  V1__create_orders.sql";
             return Err(usage_error(&path, what));
@@ -114,7 +116,9 @@ pub(crate) fn read(directory: &Path) -> Result<Vec<MigrationScript>, CliError> {
             Direction::Down => downs.insert((version, name.clone()), (text, path)).is_none(),
         };
         if !is_new {
-            return Err(CliExitCode::Usage.because(format!("there are two files for the migration {name}")));
+            return Err(
+                CliExitCode::Usage.with_message(format!("there are two files for the migration {name}"))
+            );
         }
     }
     for (key, (text, path)) in downs {
@@ -210,7 +214,7 @@ impl FileName {
             let (number, title) = rest.split_once("__")?;
             let version = self::parse_version(number)?;
             let direction = if stem.starts_with('U') { Direction::Down } else { direction };
-            return Some(Self { version, name: format!("V{number}__{title}"), direction });
+            return Some(Self { version, script_name: format!("V{number}__{title}"), direction });
         }
         // Diesel writes a date with hyphens, and stores the version without them.
         let is_date = stem.split('-').map(str::len).take(3).eq([4, 2, 2]);
@@ -219,12 +223,12 @@ impl FileName {
         // A counter can follow the 14 digits of the date and time.
         let (first, counter) = digits.split_at(if is_date { digits.len().min(14) } else { digits.len() });
         let version = [Some(first.parse().ok()?), counter.parse().ok()].into_iter().flatten().collect();
-        Some(Self { version, name: stem.to_owned(), direction })
+        Some(Self { version, script_name: stem.to_owned(), direction })
     }
 }
 
 /// Returns the version number at the start of a script's name.
-pub(crate) fn version(script: &str) -> Option<Vec<u64>> {
+pub(crate) fn script_version(script: &str) -> Option<Vec<u64>> {
     FileName::parse(&format!("{script}.sql")).map(|name| name.version)
 }
 
@@ -258,7 +262,7 @@ pub(crate) struct ScriptDirectives {
     /// Whether each statement runs on its own, outside a transaction.
     pub(crate) no_transaction: bool,
     /// The minimum application version: no older instance may be running.
-    pub(crate) min_version: Option<u64>,
+    pub(crate) min_app_version: Option<u64>,
 }
 
 /// The first words of the directive `requires: no instance below N`, which sets the minimum application version.
@@ -293,7 +297,7 @@ impl ScriptDirectives {
                 "sequor: no transaction" | "no-transaction" | "+goose no transaction" | "atlas:txmode none"
             ) || (line.starts_with("migrate:up")
                 && line.contains("transaction:false"));
-            directives.min_version = parse_min_version(&line).max(directives.min_version);
+            directives.min_app_version = parse_min_version(&line).max(directives.min_app_version);
         }
         directives
     }
@@ -303,7 +307,7 @@ impl ScriptDirectives {
 mod tests {
     use super::*;
 
-    fn dir_with(files: &[(&str, &str)]) -> tempfile::TempDir {
+    fn temp_dir_with_files(files: &[(&str, &str)]) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in files {
             let path = dir.path().join(name);
@@ -315,22 +319,26 @@ mod tests {
 
     #[test]
     fn file_names_of_all_tools_are_parsed_and_sorted_by_version() {
-        let dir = dir_with(&[
+        let dir = temp_dir_with_files(&[
             ("10_last.sql", "10"),
             ("9_b.up.sql", "9"),
             ("9_b.down.sql", "not 9"),
             ("0002_goose.sql", "-- +goose Up\n2\n-- +goose Down\nnot 2\n"),
             ("README.md", "no script"),
         ]);
-        let scripts = read(dir.path()).unwrap();
+        let scripts = read_scripts(dir.path()).unwrap();
         let names: Vec<_> = scripts.iter().map(|script| script.name.as_str()).collect();
         assert_eq!(names, ["0002_goose", "9_b", "10_last"]);
         assert_eq!(scripts[0].down.as_deref(), Some("-- +goose Down\nnot 2\n"));
         assert_eq!((scripts[1].up.as_str(), scripts[1].down.as_deref()), ("9", Some("not 9")));
 
-        let dir =
-            dir_with(&[("V1.10__c.sql", ""), ("V1_9__b.sql", ""), ("V1__a.sql", ""), ("U1__a.sql", "x")]);
-        let scripts = read(dir.path()).unwrap();
+        let dir = temp_dir_with_files(&[
+            ("V1.10__c.sql", ""),
+            ("V1_9__b.sql", ""),
+            ("V1__a.sql", ""),
+            ("U1__a.sql", "x"),
+        ]);
+        let scripts = read_scripts(dir.path()).unwrap();
         let names: Vec<_> = scripts.iter().map(|script| script.name.as_str()).collect();
         assert_eq!(names, ["V1__a", "V1_9__b", "V1.10__c"]);
         assert_eq!(scripts[0].down.as_deref(), Some("x"));
@@ -338,7 +346,7 @@ mod tests {
 
     #[test]
     fn each_migration_can_have_its_own_directory() {
-        let dir = dir_with(&[
+        let dir = temp_dir_with_files(&[
             ("2026-02-01-090000-0000_index/up.sql", "3"),
             ("2026-02-01-090000-0000_index/metadata.toml", "run_in_transaction = false\n"),
             ("2026-01-31-120000_orders/up.sql", "1"),
@@ -347,7 +355,7 @@ mod tests {
             ("00000000000000_setup/up.sql", "0"),
             ("migration_lock.toml", ""),
         ]);
-        let scripts = read(dir.path()).unwrap();
+        let scripts = read_scripts(dir.path()).unwrap();
         let ups: Vec<_> = scripts.iter().map(|script| script.up.as_str()).collect();
         assert_eq!(ups, ["0", "1", "2", "-- sequor: no transaction\n3"]);
         assert_eq!(
@@ -358,39 +366,50 @@ mod tests {
 
     #[test]
     fn order_file_overrides_the_numeric_order() {
-        let dir = dir_with(&[("1_a.sql", ""), ("2_late.sql", ""), ("3_c.sql", ""), ("4_new.sql", "")]);
-        save_order(dir.path(), ["1_a", "3_c", "2_late"].into_iter()).unwrap();
-        let names: Vec<_> = read(dir.path()).unwrap().into_iter().map(|script| script.name).collect();
+        let dir =
+            temp_dir_with_files(&[("1_a.sql", ""), ("2_late.sql", ""), ("3_c.sql", ""), ("4_new.sql", "")]);
+        write_order_file(dir.path(), ["1_a", "3_c", "2_late"].into_iter()).unwrap();
+        let names: Vec<_> = read_scripts(dir.path()).unwrap().into_iter().map(|script| script.name).collect();
         assert_eq!(names, ["1_a", "3_c", "2_late", "4_new"]);
         fs::write(dir.path().join(ORDER_FILE), "1_a\n<<<<<<< HEAD\n").unwrap();
-        assert!(read(dir.path()).unwrap_err().to_string().contains("\"<<<<<<< HEAD\" is not a script"));
+        assert!(
+            read_scripts(dir.path()).unwrap_err().to_string().contains("\"<<<<<<< HEAD\" is not a script")
+        );
     }
 
     #[test]
     fn script_names_are_unicode_normalized() {
         let (composed, decomposed) = ("1_gr\u{f6}sse", "1_gro\u{308}sse");
-        let dir = dir_with(&[(&format!("{decomposed}.up.sql"), ""), (&format!("{composed}.down.sql"), "")]);
-        save_order(dir.path(), [decomposed].into_iter()).unwrap();
+        let dir = temp_dir_with_files(&[
+            (&format!("{decomposed}.up.sql"), ""),
+            (&format!("{composed}.down.sql"), ""),
+        ]);
+        write_order_file(dir.path(), [decomposed].into_iter()).unwrap();
         let script =
             MigrationScript { name: composed.to_owned(), up: String::new(), down: Some(String::new()) };
-        assert_eq!(read(dir.path()).unwrap(), [script]);
+        assert_eq!(read_scripts(dir.path()).unwrap(), [script]);
     }
 
     #[test]
     fn invalid_files_and_directives_are_rejected() {
-        let error_of = |files: &[(&str, &str)]| read(dir_with(files).path()).unwrap_err().to_string();
+        let error_of =
+            |files: &[(&str, &str)]| read_scripts(temp_dir_with_files(files).path()).unwrap_err().to_string();
         assert!(error_of(&[]).contains("has no migrations"));
         assert!(error_of(&[("orders.sql", "")]).contains("must start with a number"));
         assert!(error_of(&[("R__views.sql", "")]).contains("repeatable"));
         assert!(error_of(&[("1_a.sql", ""), ("2_b.down.sql", "")]).contains("without a matching up script"));
-        let dir = dir_with(&[]);
+        let dir = temp_dir_with_files(&[]);
         fs::write(dir.path().join("1_a.sql"), b"SELECT 1;\nSELECT 'caf\xe9';\n").unwrap();
-        assert!(read(dir.path()).unwrap_err().to_string().contains("1_a.sql, line 2: this is not UTF-8"));
-        let dir = dir_with(&[("1_a.sql", "")]);
+        assert!(
+            read_scripts(dir.path()).unwrap_err().to_string().contains("1_a.sql, line 2: this is not UTF-8")
+        );
+        let dir = temp_dir_with_files(&[("1_a.sql", "")]);
         fs::create_dir(dir.path().join("2026")).unwrap();
-        assert!(read(dir.path()).is_ok());
+        assert!(read_scripts(dir.path()).is_ok());
         fs::write(dir.path().join("2026/2_b.sql"), "").unwrap();
-        assert!(read(dir.path()).unwrap_err().to_string().contains("Move this script to the top level"));
+        assert!(
+            read_scripts(dir.path()).unwrap_err().to_string().contains("Move this script to the top level")
+        );
         let malformed = [
             "-- requires: no instance below v42",
             "-- require: no instance below 42",
@@ -407,12 +426,14 @@ mod tests {
         let directives = ScriptDirectives::parse(
             "-- sequor: no transaction\n-- requires: no instance below 42\nSELECT 1;",
         );
-        assert_eq!(directives, ScriptDirectives { no_transaction: true, min_version: Some(42) });
+        assert_eq!(directives, ScriptDirectives { no_transaction: true, min_app_version: Some(42) });
         assert_eq!(ScriptDirectives::parse("SELECT 1 -- no-transaction"), ScriptDirectives::default());
-        let marked =
-            read(dir_with(&[("1_a.sql", "\u{feff}-- requires: no instance below 42\nSELECT 1;")]).path());
+        let marked = read_scripts(
+            temp_dir_with_files(&[("1_a.sql", "\u{feff}-- requires: no instance below 42\nSELECT 1;")])
+                .path(),
+        );
         assert_eq!(
-            ScriptDirectives::parse(&marked.unwrap()[0].up).min_version,
+            ScriptDirectives::parse(&marked.unwrap()[0].up).min_app_version,
             Some(42),
             "a byte order mark is ignored"
         );

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, ffi::OsStr, time::Duration};
 
 use clap::{builder::TypedValueParser, error::ErrorKind};
-use sequor_cli_common::{flag_or_env::env_unless_empty, global_flags::session_ttl};
+use sequor_cli_common::{flag_or_env::env_unless_empty, global_flags::parse_session_ttl};
 
 use crate::{
     database::{DatabaseAddress, DatabaseError},
@@ -14,7 +14,7 @@ use crate::{
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct MigrationSetArgs {
     /// The name of the migration set. Use one name per application.
-    #[arg(long, env = env_unless_empty("SEQUOR_MIGRATIONS"), value_name = "NAME", value_parser = trimmed)]
+    #[arg(long, env = env_unless_empty("SEQUOR_MIGRATIONS"), value_name = "NAME", value_parser = parse_trimmed_name)]
     pub(crate) name: String,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct TargetArgs {
     pub(crate) databases: DatabaseArgs,
 
     /// How long other runners wait if this machine or its connection dies: 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_session_ttl)]
     pub(crate) ttl: Duration,
 
     /// Take over a database that another cluster has migrated, because that cluster is gone or the database is a copy.
@@ -56,12 +56,12 @@ pub(crate) struct TargetArgs {
 }
 
 /// Parses a name and trims whitespace, because a name that comes from a file may end with a newline.
-fn trimmed(text: &str) -> Result<String, Infallible> {
+fn parse_trimmed_name(text: &str) -> Result<String, Infallible> {
     Ok(text.trim_ascii().to_owned())
 }
 
 /// Parses and normalizes a script name.
-pub(crate) fn script_name(text: &str) -> Result<String, Infallible> {
+pub(crate) fn parse_script_name(text: &str) -> Result<String, Infallible> {
     Ok(migration_files::normalize_name(text))
 }
 

@@ -43,7 +43,7 @@ pub(crate) struct PublishArgs {
 }
 
 pub(crate) async fn run(args: PublishArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let local_scripts = migration_files::read(&args.directory)?;
+    let local_scripts = migration_files::read_scripts(&args.directory)?;
     with_client(global, async |client| {
         let migrator = Migrator::new(client, &args.set.name);
         let (mut published, mut run) = (migrator.migrations().await?, None);
@@ -62,7 +62,7 @@ pub(crate) async fn run(args: PublishArgs, global: &GlobalArgs) -> Result<(), Cl
             let names = in_published_order(&all, &local_scripts)?
                 .into_iter()
                 .map(|migration| &*migration.script.name);
-            let path = migration_files::save_order(&args.directory, names)?;
+            let path = migration_files::write_order_file(&args.directory, names)?;
             buffered_stdout::print(&format!("saved their order to {}\n", path.display()))?;
         }
         Ok(())
@@ -81,7 +81,7 @@ pub(crate) fn in_published_order<'a>(
     let ScriptDiff { new, changed, .. } = ScriptDiff::for_apply(published, local_scripts);
     if let Some(MigrationScript { name, .. }) = new.first().or(changed.first()) {
         let text = format!("another client just withdrew or replaced {name}: run this command again");
-        return Err(CliExitCode::Precondition.because(text));
+        return Err(CliExitCode::Precondition.with_message(text));
     }
     let names: BTreeSet<_> = local_scripts.iter().map(|script| &script.name).collect();
     Ok(published.iter().filter(|migration| names.contains(&migration.script.name)).collect())
@@ -104,7 +104,7 @@ pub(crate) struct ScriptDiff<'a> {
     /// The local scripts that are published with a different text.
     pub(crate) changed: Vec<&'a MigrationScript>,
     /// The published scripts that have no local file.
-    pub(crate) missing: Vec<&'a Migration>,
+    pub(crate) missing_locally: Vec<&'a Migration>,
 }
 
 impl<'a> ScriptDiff<'a> {
@@ -119,7 +119,7 @@ impl<'a> ScriptDiff<'a> {
                 Some(_) => {}
             }
         }
-        Self { new, changed, missing: missing.into_values().collect() }
+        Self { new, changed, missing_locally: missing.into_values().collect() }
     }
 
     /// Like `between`, for commands that apply scripts. Ignores changes to a published down script: old versions of the
@@ -131,7 +131,7 @@ impl<'a> ScriptDiff<'a> {
     }
 
     /// Returns whether every local script is published unchanged.
-    pub(crate) fn is_published(&self) -> bool {
+    pub(crate) fn is_fully_published(&self) -> bool {
         self.new.is_empty() && self.changed.is_empty()
     }
 
@@ -140,11 +140,16 @@ impl<'a> ScriptDiff<'a> {
     /// # Errors
     /// Returns [`KvError`] if the cluster cannot be read.
     pub(crate) async fn withdrawable_ranks(&self, migrator: &Migrator) -> Result<BTreeSet<u64>, KvError> {
-        if self.missing.is_empty() {
+        if self.missing_locally.is_empty() {
             return Ok(BTreeSet::new());
         }
         let used = migrator.started_ranks(None).await?;
-        Ok(self.missing.iter().map(|missing| missing.rank).filter(|rank| !used.contains(rank)).collect())
+        Ok(self
+            .missing_locally
+            .iter()
+            .map(|missing| missing.rank)
+            .filter(|rank| !used.contains(rank))
+            .collect())
     }
 
     /// Publishes the new and changed local scripts, and returns the number of new ones. If the caller passes a runner
@@ -160,18 +165,18 @@ impl<'a> ScriptDiff<'a> {
         ignores_history: bool,
     ) -> Result<usize, PublishError> {
         if !ignores_history {
-            self.check_names(migrator).await?;
+            self.check_no_renamed_scripts(migrator).await?;
         }
         // Withdraw first, so that a crash here cannot leave a script published under two names.
-        if let Some(run) = run.filter(|_| !self.missing.is_empty()) {
-            for name in run.withdraw(&self.missing).await.map_err(to_publish_error)? {
+        if let Some(run) = run.filter(|_| !self.missing_locally.is_empty()) {
+            for name in run.withdraw(&self.missing_locally).await.map_err(to_publish_error)? {
                 print_progress(&format!(
                     "withdrew {name}, so it will not run: it is not applied to any database, and this directory \
                      has no file for it. If the file is missing by mistake, publish a directory that contains it"
                 ));
             }
         }
-        if self.is_published() {
+        if self.is_fully_published() {
             return Ok(0);
         }
         let scripts: Vec<_> = self.changed.iter().chain(&self.new).copied().cloned().collect();
@@ -187,25 +192,25 @@ impl<'a> ScriptDiff<'a> {
     /// # Errors
     /// Returns [`PublishError::Renamed`] or [`PublishError::SameNumber`] for such a file, because the script would be
     /// applied twice. Scripts that are not applied to any database are exempt.
-    pub(crate) async fn check_names(&self, migrator: &Migrator) -> Result<(), PublishError> {
+    pub(crate) async fn check_no_renamed_scripts(&self, migrator: &Migrator) -> Result<(), PublishError> {
         if self.new.is_empty() {
             return Ok(());
         }
         let unused =
             self.withdrawable_ranks(migrator).await.map_err(|error| to_publish_error(error.into()))?;
         let missing = self
-            .missing
+            .missing_locally
             .iter()
             .filter(|missing| !unused.contains(&missing.rank))
             .map(|missing| &missing.script);
         let texts: BTreeMap<_, _> = missing.clone().map(|old| (old.digest(), &old.name)).collect();
         let numbers: BTreeMap<_, _> =
-            missing.map(|old| (migration_files::version(&old.name), &old.name)).collect();
+            missing.map(|old| (migration_files::script_version(&old.name), &old.name)).collect();
         for new in &self.new {
             if let Some(old) = texts.get(&new.digest()) {
                 return Err(PublishError::Renamed { old: (*old).clone(), new: new.name.clone() });
             }
-            if let Some(old) = numbers.get(&migration_files::version(&new.name)) {
+            if let Some(old) = numbers.get(&migration_files::script_version(&new.name)) {
                 return Err(PublishError::SameNumber { old: (*old).clone(), new: new.name.clone() });
             }
         }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     process_lifecycle::print_progress,
-    slow_operation_notice::with_progress,
+    slow_operation_notice::with_wait_notices,
 };
 use sequor_migrate_state::{Migration, MigrationRunner, Migrator, MigratorError, RegisteredDatabase};
 
@@ -25,13 +25,13 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct DatabaseState {
     pub(crate) identity: RegisteredDatabase,
-    pub(crate) states: BTreeMap<String, ScriptState>,
+    pub(crate) script_states: BTreeMap<String, ScriptState>,
 }
 
 impl DatabaseState {
     /// Returns whether exactly this version of the script is applied to the database.
     pub(crate) fn has_applied(&self, migration: &Migration) -> bool {
-        let state = self.states.get(&migration.script.name);
+        let state = self.script_states.get(&migration.script.name);
         state.is_some_and(|state| state.is_done && state.digest == migration.script.digest())
     }
 
@@ -39,7 +39,8 @@ impl DatabaseState {
     /// script has that name.
     pub(crate) fn former_name(&self, migration: &Migration, published: &[Migration]) -> Option<&String> {
         let digest = migration.script.digest();
-        let mut same = self.states.iter().filter(|(_, state)| state.digest == digest).map(|(name, _)| name);
+        let mut same =
+            self.script_states.iter().filter(|(_, state)| state.digest == digest).map(|(name, _)| name);
         same.find(|name| published.iter().all(|other| other.script.name != **name))
     }
 
@@ -49,8 +50,8 @@ impl DatabaseState {
     /// Fails if the digest of the applied script differs from the published one.
     pub(crate) fn check_digest(&self, migration: &Migration) -> Result<(), CliError> {
         let (script, database) = (&migration.script.name, &self.identity.address);
-        if self.states.get(script).is_some_and(|state| state.is_done) && !self.has_applied(migration) {
-            return Err(CliExitCode::Precondition.because(format!(
+        if self.script_states.get(script).is_some_and(|state| state.is_done) && !self.has_applied(migration) {
+            return Err(CliExitCode::Precondition.with_message(format!(
                 "{script} differs from the script that was run in {database}: the database has an older version \
                  of it, perhaps from a backup. Nothing was changed. Use a database that has the current version \
                  of this script, or does not have it at all"
@@ -61,13 +62,13 @@ impl DatabaseState {
 
     /// Returns whether a script is applied, but missing from the `ranks` that the cluster has recorded for this
     /// database.
-    pub(crate) fn is_unrecorded(&self, migration: &Migration, ranks: &BTreeSet<u64>) -> bool {
+    pub(crate) fn is_applied_but_unrecorded(&self, migration: &Migration, ranks: &BTreeSet<u64>) -> bool {
         !ranks.contains(&migration.rank) && self.has_applied(migration)
     }
 
     /// Returns whether a script is in the recorded `ranks`, but the database has no trace of it.
-    pub(crate) fn is_missing(&self, migration: &Migration, ranks: &BTreeSet<u64>) -> bool {
-        ranks.contains(&migration.rank) && !self.states.contains_key(&migration.script.name)
+    pub(crate) fn is_recorded_but_missing(&self, migration: &Migration, ranks: &BTreeSet<u64>) -> bool {
+        ranks.contains(&migration.rank) && !self.script_states.contains_key(&migration.script.name)
     }
 
     /// Updates the cluster's records of the `published` scripts to match the database. These records determine which
@@ -83,10 +84,10 @@ impl DatabaseState {
     ) -> Result<(), MigratorError> {
         let ranks = migrator.started_ranks(Some(&self.identity)).await?;
         for migration in published {
-            if self.is_unrecorded(migration, &ranks) {
-                let min_version = ScriptDirectives::parse(&migration.script.up).min_version;
-                run.adopt(migration, &self.identity, "the database", min_version).await?;
-            } else if self.is_missing(migration, &ranks) {
+            if self.is_applied_but_unrecorded(migration, &ranks) {
+                let min_version = ScriptDirectives::parse(&migration.script.up).min_app_version;
+                run.record_adoption(migration, &self.identity, "the database", min_version).await?;
+            } else if self.is_recorded_but_missing(migration, &ranks) {
                 run.record_undo(migration, &self.identity, "not applied: the database has no record of it")
                     .await?;
             }
@@ -101,7 +102,7 @@ impl TargetArgs {
     ///
     /// # Errors
     /// Fails if the database or the cluster rejects the takeover.
-    pub(crate) async fn take_over(
+    pub(crate) async fn take_over_database(
         &self,
         address: &DatabaseAddress,
         migrator: &Migrator,
@@ -111,7 +112,7 @@ impl TargetArgs {
         let known = migrator.databases().await?;
         let takeover =
             TargetDatabase::take_over(address, migrator.name(), run, self.from_another_cluster, &known);
-        let (mut target, identity) = with_progress(&address.display_name(), Box::pin(takeover)).await?;
+        let (mut target, identity) = with_wait_notices(&address.display_name(), Box::pin(takeover)).await?;
         if known.iter().all(|(known, _)| known.id != identity.id) {
             let same = known.iter().filter(|(known, _)| known.address == identity.address);
             if let Some((before, _)) = same.max_by_key(|(_, token)| *token) {
@@ -125,7 +126,7 @@ impl TargetArgs {
             }
         }
         run.register_database(&identity).await?;
-        let db_state = DatabaseState { identity, states: target.states().await? };
+        let db_state = DatabaseState { identity, script_states: target.read_script_states().await? };
         db_state.reconcile(migrator, run, published).await?;
         Ok((target, db_state))
     }
@@ -139,9 +140,9 @@ pub(crate) async fn read_states(
     address: &DatabaseAddress,
     name: &str,
 ) -> Result<BTreeMap<String, ScriptState>, CliError> {
-    let states = TargetDatabase::inspect(address, name).await?.states().await?;
+    let states = TargetDatabase::connect_read_only(address, name).await?.read_script_states().await?;
     if states.is_empty() {
-        return Err(CliExitCode::Precondition.because(format!(
+        return Err(CliExitCode::Precondition.with_message(format!(
             "no script of {name} is applied to {}, so this may be the wrong database or migration set: check --name \
              and --database",
             address.display_name()

@@ -15,10 +15,10 @@ use sequor_migrate_state::Migrator;
 use serde::Serialize;
 
 use crate::{
-    options::{DatabaseArgs, MigrationSetArgs, script_name},
+    options::{DatabaseArgs, MigrationSetArgs, parse_script_name},
     progress_messages::format_event,
     target_database::TargetDatabase,
-    up::{nothing_published, position_of},
+    up::{nothing_published_error, script_position},
 };
 
 #[derive(Debug, clap::Args)]
@@ -42,7 +42,7 @@ Examples:
   sequor migrate why 0007_add_index --name shop")]
 pub(crate) struct WhyArgs {
     /// The name of the script.
-    #[arg(value_parser = script_name)]
+    #[arg(value_parser = parse_script_name)]
     script: String,
     #[command(flatten)]
     set: MigrationSetArgs,
@@ -59,14 +59,14 @@ struct ScriptStatusJson<'a> {
 pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let client = connection::connect(global).await?;
     let migrator = Migrator::new(&client, &args.set.name);
-    let (all, runner) = (migrator.migrations().await?, migrator.runner().await?);
+    let (all, runner) = (migrator.migrations().await?, migrator.current_runner_name().await?);
     if all.is_empty() {
-        return Err(nothing_published(&args.set.name));
+        return Err(nothing_published_error(&args.set.name));
     }
     let (mut output, mut table) = (BufferedStdout::new(), Table::new(["script", "database", "state"]));
     for address in args.databases.addresses() {
-        let mut target = TargetDatabase::inspect(address, &args.set.name).await?;
-        let states = target.states().await?;
+        let mut target = TargetDatabase::connect_read_only(address, &args.set.name).await?;
+        let states = target.read_script_states().await?;
         for script in all.iter().map(|migration| &migration.script) {
             let (tone, state) = match states.get(&script.name) {
                 None => (RowStyle::Plain, "pending".to_owned()),
@@ -78,7 +78,7 @@ pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), Cli
                     (RowStyle::Bad, format!("{progress}, but with a different version of the script"))
                 }
                 Some(state) if state.is_done => (RowStyle::Good, "done".to_owned()),
-                Some(state) => (RowStyle::Bad, format!("interrupted after {} parts", state.parts)),
+                Some(state) => (RowStyle::Bad, format!("interrupted after {} parts", state.applied_parts)),
             };
             match args.output {
                 OutputFormat::Json => {
@@ -89,15 +89,15 @@ pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), Cli
                     });
                 }
                 OutputFormat::Table => {
-                    table.row(tone, [sanitize(&script.name), sanitize(&target.display_name), state]);
+                    table.add_row(tone, [sanitize(&script.name), sanitize(&target.display_name), state]);
                 }
             }
         }
     }
     if args.output == OutputFormat::Table {
-        output.buffer().extend_from_slice(table.text(..0).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
         if let Some(runner) = runner {
-            output.line(&format!("{} is running migrations", sanitize(&runner)));
+            output.push_line(&format!("{} is running migrations", sanitize(&runner)));
         }
     }
     output.flush().await?;
@@ -105,15 +105,18 @@ pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), Cli
     Ok(())
 }
 
-pub(crate) async fn why(args: WhyArgs, global: &GlobalArgs) -> Result<(), CliError> {
+pub(crate) async fn run_why_command(args: WhyArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let client = connection::connect(global).await?;
     let migrator = Migrator::new(&client, &args.set.name);
-    position_of(&args.script, migrator.migrations().await?.iter().map(|migration| &migration.script.name))?;
+    script_position(
+        &args.script,
+        migrator.migrations().await?.iter().map(|migration| &migration.script.name),
+    )?;
     let mut output = BufferedStdout::new();
     for entry in
         migrator.events().await?.iter().filter(|entry| entry.event.script_and_database().0 == args.script)
     {
-        output.line(&format!(
+        output.push_line(&format!(
             "{}  revision {}  {}",
             format_timestamp(entry.at_ms),
             entry.revision,

@@ -17,7 +17,7 @@ use sequor_cli_common::{
     global_flags::GlobalArgs,
     process_lifecycle::print_progress,
     signals::ShutdownSignalListener,
-    slow_operation_notice::with_progress,
+    slow_operation_notice::with_wait_notices,
     terminal::buffered_stdout,
 };
 use sequor_client::{Client, LockError};
@@ -30,7 +30,7 @@ use crate::{
     database::{DatabaseAddress, DatabaseError},
     lock_wait::{POLL_INTERVAL, acquire_runner, is_outage},
     migration_files::{self, ScriptDirectives},
-    options::{MigrationSetArgs, TargetArgs, script_name},
+    options::{MigrationSetArgs, TargetArgs, parse_script_name},
     publish_scripts::{PublishError, ScriptDiff, has_different_down_script, in_published_order},
     reconcile_with_database::DatabaseState,
     target_database::{ApplyScriptError, ForeignMigrationHistory, TargetDatabase},
@@ -64,7 +64,7 @@ pub(crate) struct UpArgs {
     #[command(flatten)]
     target_args: TargetArgs,
     /// Stop after this script.
-    #[arg(long, value_name = "SCRIPT", value_parser = script_name)]
+    #[arg(long, value_name = "SCRIPT", value_parser = parse_script_name)]
     until: Option<String>,
     /// Skip the checks against applying a script twice: ignore another tool's history in the database, and treat a
     /// script as new even if it has the text or the number of a published script whose file is missing.
@@ -76,24 +76,24 @@ pub(crate) struct UpArgs {
 }
 
 /// Returns the error for a migration set without published scripts.
-pub(crate) fn nothing_published(name: &str) -> CliError {
-    CliExitCode::Precondition.because(format!(
+pub(crate) fn nothing_published_error(name: &str) -> CliError {
+    CliExitCode::Precondition.with_message(format!(
         "no migration is published under the name {name}: check --name, or pass the directory that contains the \
          scripts"
     ))
 }
 
 /// Returns the position of the script `name` in `all`.
-pub(crate) fn position_of<'a>(
+pub(crate) fn script_position<'a>(
     name: &str,
     mut all: impl Iterator<Item = &'a String>,
 ) -> Result<usize, CliError> {
     all.position(|other| other == name)
-        .ok_or_else(|| CliExitCode::Usage.because(format!("no migration script is named {name}")))
+        .ok_or_else(|| CliExitCode::Usage.with_message(format!("no migration script is named {name}")))
 }
 
 pub(crate) async fn run(args: UpArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let local_scripts = args.directory.as_deref().map(migration_files::read).transpose()?;
+    let local_scripts = args.directory.as_deref().map(migration_files::read_scripts).transpose()?;
     with_client(global, async |client| {
         let migrator = Migrator::new(client, &args.set.name);
         let mut up = UpCommand {
@@ -142,14 +142,14 @@ impl<'a> UpCommand<'a> {
         names: impl ExactSizeIterator<Item = &'n String>,
     ) -> Result<usize, CliError> {
         let Some(until) = &self.args.until else { return Ok(names.len()) };
-        Ok(position_of(until, names)? + 1)
+        Ok(script_position(until, names)? + 1)
     }
 
     /// Returns the migrations to apply, in order.
     fn selected_migrations<'p>(&self, published: &'p [Migration]) -> Result<Vec<&'p Migration>, CliError> {
         let mut all = match self.local_scripts {
             Some(directory) => in_published_order(published, directory)?,
-            None if published.is_empty() => return Err(nothing_published(&self.args.set.name)),
+            None if published.is_empty() => return Err(nothing_published_error(&self.args.set.name)),
             None => published.iter().collect(),
         };
         all.truncate(self.count_to_apply(all.iter().map(|migration| &migration.script.name))?);
@@ -162,17 +162,17 @@ impl<'a> UpCommand<'a> {
         if let Some(directory) = self.local_scripts {
             let difference = ScriptDiff::for_apply(&published, directory);
             if !self.args.ignore_history {
-                difference.check_names(&self.migrator).await?;
+                difference.check_no_renamed_scripts(&self.migrator).await?;
             }
-            let gone: BTreeSet<_> = difference.missing.iter().map(|gone| &gone.script.name).collect();
+            let gone: BTreeSet<_> = difference.missing_locally.iter().map(|gone| &gone.script.name).collect();
             names.retain(|name| !gone.contains(name));
             // New scripts come after the published ones.
             names.extend(difference.new.iter().map(|script| &script.name));
         }
         names.truncate(self.count_to_apply(names.iter().copied())?);
         for address in self.args.target_args.databases.addresses() {
-            let mut target = TargetDatabase::inspect(address, &self.args.set.name).await?;
-            let states = target.states().await?;
+            let mut target = TargetDatabase::connect_read_only(address, &self.args.set.name).await?;
+            let states = target.read_script_states().await?;
             for name in names.iter().filter(|name| states.get(**name).is_none_or(|state| !state.is_done)) {
                 buffered_stdout::print(&format!("{name}  {}  would be run\n", target.display_name))?;
             }
@@ -194,7 +194,7 @@ impl<'a> UpCommand<'a> {
         let mut is_done = self.is_up_to_date(client, &before).await.unwrap_or(false);
         while !is_done {
             let mut run = acquire_runner(&self.migrator, self.args.target_args.ttl).await?;
-            match self.attempt(&mut run, &before).await? {
+            match self.apply_pending_scripts(&mut run, &before).await? {
                 AttemptResult::Done => {
                     // If the release fails, the next runner waits until the lease expires.
                     let _ignored = run.release().await;
@@ -217,20 +217,21 @@ impl<'a> UpCommand<'a> {
         let (chosen, known) = (self.selected_migrations(published)?, self.migrator.databases().await?);
         // Check for missing or withdrawable scripts only if no runner is active. An active runner records a script in
         // the cluster before it applies it, and no script is withdrawn meanwhile.
-        let (is_idle, mut ids) = (self.migrator.runner().await?.is_none(), BTreeSet::new());
+        let (is_idle, mut ids) = (self.migrator.current_runner_name().await?.is_none(), BTreeSet::new());
         for address in self.args.target_args.databases.addresses() {
             let display_name = address.display_name();
             if known.iter().all(|(known, _)| known.address != display_name) {
                 return Ok(false);
             }
-            let mut target = TargetDatabase::inspect(address, &self.args.set.name).await?;
+            let mut target = TargetDatabase::connect_read_only(address, &self.args.set.name).await?;
             let Some(identity) = target.registered_identity(&known, client.config().cluster).await? else {
                 return Ok(false);
             };
             let ranks = self.migrator.started_ranks(Some(&identity)).await?;
-            let db_state = DatabaseState { identity, states: target.states().await? };
+            let db_state = DatabaseState { identity, script_states: target.read_script_states().await? };
             let differs = |it: &Migration| {
-                db_state.is_unrecorded(it, &ranks) || (is_idle && db_state.is_missing(it, &ranks))
+                db_state.is_applied_but_unrecorded(it, &ranks)
+                    || (is_idle && db_state.is_recorded_but_missing(it, &ranks))
             };
             let has_all = chosen.iter().all(|migration| db_state.has_applied(migration));
             if !has_all || published.iter().any(differs) || !ids.insert(db_state.identity.id) {
@@ -248,7 +249,7 @@ impl<'a> UpCommand<'a> {
 
     /// Applies the pending scripts under the lock. `before` holds the scripts that were published when this command
     /// started.
-    async fn attempt(
+    async fn apply_pending_scripts(
         &mut self,
         run: &mut MigrationRunner,
         before: &[Migration],
@@ -257,19 +258,19 @@ impl<'a> UpCommand<'a> {
         let scripts: Vec<_> = match self.local_scripts {
             Some(directory) => directory.iter().collect(),
             None => {
-                self.check_withdrawn(before, &published)?;
+                self.check_none_withdrawn(before, &published)?;
                 self.selected_migrations(&published)?.into_iter().map(|migration| &migration.script).collect()
             }
         };
         self.count_to_apply(scripts.iter().map(|script| &script.name))?;
-        let databases = self.take_over(run, &published, &scripts).await?;
+        let databases = self.take_over_databases(run, &published, &scripts).await?;
         if let Some(directory) = self.local_scripts {
             let difference = ScriptDiff::for_apply(&published, directory);
             // Withdraw scripts only if the directory has new scripts, or if no runner is waiting. Otherwise the
             // directory may be outdated, and a waiting runner may need the scripts that it lacks.
             let withdraws = !difference.new.is_empty() || self.migrator.waiter_count().await? == 0;
             difference.publish(&self.migrator, withdraws.then_some(run), self.args.ignore_history).await?;
-            if !difference.is_published() {
+            if !difference.is_fully_published() {
                 published = self.migrator.migrations().await?;
                 for (_, db_state) in &databases {
                     db_state.reconcile(&self.migrator, run, &published).await?;
@@ -304,12 +305,12 @@ impl<'a> UpCommand<'a> {
 
     /// Fails if a selected script was withdrawn while this command waited for the lock. Without a directory, this
     /// command cannot republish it.
-    fn check_withdrawn(&self, before: &[Migration], published: &[Migration]) -> Result<(), CliError> {
+    fn check_none_withdrawn(&self, before: &[Migration], published: &[Migration]) -> Result<(), CliError> {
         let names: BTreeSet<_> = published.iter().map(|migration| &migration.script.name).collect();
         let wanted = self.selected_migrations(before).unwrap_or_default();
         match wanted.iter().find(|migration| !names.contains(&migration.script.name)) {
             None => Ok(()),
-            Some(Migration { script, .. }) => Err(CliExitCode::Precondition.because(format!(
+            Some(Migration { script, .. }) => Err(CliExitCode::Precondition.with_message(format!(
                 "the script {} was withdrawn while this command waited, and has not run. If it should run, \
                  publish a directory that contains it. Then run this command again",
                 script.name
@@ -318,7 +319,7 @@ impl<'a> UpCommand<'a> {
     }
 
     /// Takes over all databases before any script is applied.
-    async fn take_over(
+    async fn take_over_databases(
         &mut self,
         run: &mut MigrationRunner,
         published: &[Migration],
@@ -328,16 +329,16 @@ impl<'a> UpCommand<'a> {
         for address in args.target_args.databases.addresses() {
             self.connection = None;
             let (mut target, db_state) =
-                args.target_args.take_over(address, &self.migrator, run, published).await?;
-            let other = match db_state.states.is_empty() && !args.ignore_history {
+                args.target_args.take_over_database(address, &self.migrator, run, published).await?;
+            let other = match db_state.script_states.is_empty() && !args.ignore_history {
                 true => target.foreign_history(scripts.iter().copied()).await?,
                 false => None,
             };
             // Ignore the history of another application in this database: its version numbers are different.
             let is_known =
-                |other: &ForeignMigrationHistory| scripts.iter().any(|script| other.mentions(script));
+                |other: &ForeignMigrationHistory| scripts.iter().any(|script| other.lists_script(script));
             if let Some(other) = other.filter(is_known) {
-                return Err(CliExitCode::Precondition.because(format!(
+                return Err(CliExitCode::Precondition.with_message(format!(
                     "{} has a migration history from {}: import it first with `sequor migrate adopt`, or its \
                      migrations would run again. If it does not belong to these migrations, pass --ignore-history",
                     target.display_name, other.tool
@@ -358,7 +359,11 @@ impl<'a> UpCommand<'a> {
     ) -> Result<(), MigratorError> {
         loop {
             let min_version = match run
-                .record_start(migration, database, ScriptDirectives::parse(&migration.script.up).min_version)
+                .record_start(
+                    migration,
+                    database,
+                    ScriptDirectives::parse(&migration.script.up).min_app_version,
+                )
                 .await
             {
                 Err(MigratorError::OldVersionRunning { min_version, .. }) => min_version,
@@ -367,17 +372,17 @@ impl<'a> UpCommand<'a> {
             // Close the connection, because the wait may take hours.
             self.connection = None;
             tokio::select! {
-                ended = self.wait_for_instances(&migration.script.name, min_version) => ended?,
-                () = run.lost() => return Err(LockError::Lost.into()),
+                ended = self.wait_for_old_instances(&migration.script.name, min_version) => ended?,
+                () = run.lock_lost() => return Err(LockError::Lost.into()),
             }
         }
     }
 
     /// Waits until no application version older than `min_version` is running.
-    async fn wait_for_instances(&self, script: &str, min_version: u64) -> Result<(), MigratorError> {
+    async fn wait_for_old_instances(&self, script: &str, min_version: u64) -> Result<(), MigratorError> {
         let mut last_reported = None;
         loop {
-            let mut versions = self.migrator.versions().await?;
+            let mut versions = self.migrator.running_app_versions().await?;
             versions.retain(|(version, _)| *version < min_version);
             let Some(&(version, _)) = versions.first() else { return Ok(()) };
             let old: usize = versions.iter().map(|(_, count)| count).sum();
@@ -418,7 +423,7 @@ impl<'a> UpCommand<'a> {
     ) -> Result<(), CliError> {
         let (script, database) = (&migration.script.name, &db_state.identity);
         let mut context = format!("{script} in {}", database.address);
-        let connecting = with_progress(&database.address, self.connect(run, address, db_state));
+        let connecting = with_wait_notices(&database.address, self.connect(run, address, db_state));
         let mut target = connecting.await.context(|| context.clone())?;
         if let Some(count) = target.non_atomic_part_count(&migration.script) {
             print_progress(&format!(
@@ -427,8 +432,8 @@ impl<'a> UpCommand<'a> {
         }
         let started_at = Instant::now();
         let applied = tokio::select! {
-            applied = with_progress(&context, target.apply(&migration.script, db_state.states.get(script))) => applied,
-            () = run.lost() => return Err(CliExitCode::Precondition.because(
+            applied = with_wait_notices(&context, target.apply(&migration.script, db_state.script_states.get(script))) => applied,
+            () = run.lock_lost() => return Err(CliExitCode::Precondition.with_message(
                 "another runner took over, because this runner's lease expired. Everything that this runner \
                  committed stays applied",
             )),
@@ -441,7 +446,8 @@ impl<'a> UpCommand<'a> {
             }
             Err(source) => {
                 record_failed(run, migration, database, &mut target, &source).await;
-                if db_state.states.is_empty() && self.applied_count == 0 && source.is_already_exists() {
+                if db_state.script_states.is_empty() && self.applied_count == 0 && source.is_already_exists()
+                {
                     context += ", where none of these scripts is recorded as applied. If their changes already exist, \
                          specify the last applied script: `sequor migrate adopt DIR --up-to SCRIPT`";
                 }
@@ -462,14 +468,14 @@ async fn record_done(
     buffered_stdout::print_best_effort(&format!("{script}  {}  done in {took_ms} ms\n", database.address))?;
     let (script, database) = (script.to_owned(), database.to_string());
     if let Some(found) = resolution {
-        run.record(MigrationEvent::Resolved {
+        run.record_event(MigrationEvent::Resolved {
             script: script.clone(),
             database: database.clone(),
             finding: found,
         })
         .await?;
     }
-    Ok(run.record(MigrationEvent::Done { script, database, took_ms }).await?)
+    Ok(run.record_event(MigrationEvent::Done { script, database, took_ms }).await?)
 }
 
 /// Records that a script failed. If the database rejected it without applying anything, the script may be modified
@@ -488,12 +494,14 @@ async fn record_failed(
             | ApplyScriptError::AppliedPartChanged
             | ApplyScriptError::Database(DatabaseError::Rejected(_) | DatabaseError::Locked(_))
     );
-    let state_after = target.states().await.map(|mut states| states.remove(&migration.script.name));
+    let state_after =
+        target.read_script_states().await.map(|mut states| states.remove(&migration.script.name));
     let is_open = matches!(&state_after, Ok(Some(state_after)) if state_after.is_in_doubt);
     let may_change = is_rejected && !is_open;
     let _ignored = run.record_failure(migration, database, error.to_string(), may_change).await;
     if may_change
-        && state_after.is_ok_and(|state_after| state_after.is_none_or(|state_after| state_after.parts == 0))
+        && state_after
+            .is_ok_and(|state_after| state_after.is_none_or(|state_after| state_after.applied_parts == 0))
     {
         // Record the script as reverted, so that it can be withdrawn.
         let _ignored =

@@ -37,7 +37,7 @@ fn queue_for_lock<const N: usize>(
     meanwhile: impl FnOnce(),
 ) -> [Child; N] {
     let migrator = env.migrator();
-    let (run, mut count) = (env.runtime.block_on(migrator.acquire("the test", TTL)).unwrap(), 0);
+    let (run, mut count) = (env.runtime.block_on(migrator.acquire_runner("the test", TTL)).unwrap(), 0);
     let started = commands.map(|mut command| {
         let started = start(&mut command);
         count += 1;
@@ -57,22 +57,25 @@ fn waiting_command_accounts_for_changes_made_by_other_runners() {
     fs::write(old.path().join(FIRST.0), FIRST.1).unwrap();
     // A command with no pending scripts would not wait, so use a new database each time.
     let with_old = |command, database: &str| {
-        let mut with_old = env.migrate(command, &(env.url("sqlite") + database));
+        let mut with_old = env.migrate_command(command, &(env.url("sqlite") + database));
         with_old.arg(old.path());
         with_old
     };
-    let publish = || _ = ok(env.migrate("publish", "").arg(env.dir.path()));
-    queue_for_lock(&env, [env.up("sqlite"), with_old("up", "1")], || ()).into_iter().for_each(expect_success);
+    let publish = || _ = ok(env.migrate_command("publish", "").arg(env.dir.path()));
+    queue_for_lock(&env, [env.up_command("sqlite"), with_old("up", "1")], || ())
+        .into_iter()
+        .for_each(expect_success);
     assert_eq!(env.query("sqlite", COUNT), "2", "an old directory ran after the new one");
 
-    ok(&mut env.migrate("down", "sqlite"));
-    queue_for_lock(&env, [with_old("up", "2"), env.migrate("up", "sqlite")], || ())
+    ok(&mut env.migrate_command("down", "sqlite"));
+    queue_for_lock(&env, [with_old("up", "2"), env.migrate_command("up", "sqlite")], || ())
         .into_iter()
         .for_each(expect_success);
     assert_eq!(env.query("sqlite", COUNT), "2", "a script that a waiting runner needs is not withdrawn");
 
-    ok(&mut env.migrate("down", "sqlite"));
-    let [withdraws, up] = queue_for_lock(&env, [with_old("publish", ""), env.migrate("up", "sqlite")], || ());
+    ok(&mut env.migrate_command("down", "sqlite"));
+    let [withdraws, up] =
+        queue_for_lock(&env, [with_old("publish", ""), env.migrate_command("up", "sqlite")], || ());
     expect_success(withdraws);
     let up = up.wait_with_output().unwrap();
     assert!(
@@ -81,8 +84,8 @@ fn waiting_command_accounts_for_changes_made_by_other_runners() {
         combined_output(&up)
     );
 
-    for (first, count) in [(env.up("sqlite"), "2"), (env.migrate("down", "sqlite"), "1")] {
-        let [first, down] = queue_for_lock(&env, [first, env.migrate("down", "sqlite")], publish);
+    for (first, count) in [(env.up_command("sqlite"), "2"), (env.migrate_command("down", "sqlite"), "1")] {
+        let [first, down] = queue_for_lock(&env, [first, env.migrate_command("down", "sqlite")], publish);
         expect_success(first);
         let down = down.wait_with_output().unwrap();
         assert!(
@@ -101,16 +104,16 @@ fn waiting_for_old_instances_survives_a_freeze_and_blocks_no_old_version() {
     let drop = ("0002_drop.sql", "-- requires: no instance below 42\nDELETE FROM notes;");
     let (env, old) = (TestEnv::new(&[FIRST, drop]), tempfile::tempdir().unwrap());
     fs::write(old.path().join(FIRST.0), FIRST.1).unwrap();
-    let up_old = || combined_output(&env.migrate("up", "sqlite").arg(old.path()).output().unwrap());
+    let up_old = || combined_output(&env.migrate_command("up", "sqlite").arg(old.path()).output().unwrap());
     let migrator = env.migrator();
-    let instance = env.runtime.block_on(migrator.instance(41, TTL)).unwrap();
-    let mut new = start(&mut env.up("sqlite"));
+    let instance = env.runtime.block_on(migrator.register_app_instance(41, TTL)).unwrap();
+    let mut new = start(&mut env.up_command("sqlite"));
     wait_for_output(&mut new, "is waiting for instances below version 42");
     assert_eq!(up_old(), "nothing to do\n");
 
     kill_process(Pid::from_child(&new), Signal::STOP).unwrap();
     wait_for("the runner's lock to expire", || {
-        env.runtime.block_on(migrator.runner()).unwrap().is_none().then_some(())
+        env.runtime.block_on(migrator.current_runner_name()).unwrap().is_none().then_some(())
     });
     assert!(up_old().contains("withdrew 0002_drop"));
     kill_process(Pid::from_child(&new), Signal::CONT).unwrap();
@@ -122,10 +125,10 @@ fn waiting_for_old_instances_survives_a_freeze_and_blocks_no_old_version() {
 }
 
 /// Builds a `migrate up` for PostgreSQL as `user`, with one address for each entry of `options`.
-fn up_as(env: &TestEnv, user: &str, options: &[String]) -> Command {
+fn up_command_as_user(env: &TestEnv, user: &str, options: &[String]) -> Command {
     let url = env.url("postgres").replace("postgres@", &format!("{user}@"));
     let all: Vec<_> = options.iter().map(|options| format!("{url}?{options}")).collect();
-    env.up(&all.join(" "))
+    env.up_command(&all.join(" "))
 }
 
 #[test]
@@ -142,7 +145,7 @@ fn frozen_runner_is_found_regardless_of_its_user_and_role() {
          CREATE ROLE two LOGIN IN ROLE owner; ALTER ROLE one SET role owner; ALTER ROLE two SET role owner;
          SET ROLE owner; CREATE TABLE pause AS SELECT 600 AS pause;",
     );
-    let up = |user| up_as(&env, user, &[String::new()]);
+    let up = |user| up_command_as_user(&env, user, &[String::new()]);
     let mut frozen = start(&mut up("one"));
     let sleeps = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep';";
     let pid =
@@ -173,10 +176,10 @@ fn many_tenants_need_few_connections_and_leave_none_idle() {
     let user = "CREATE ROLE shop LOGIN CONNECTION LIMIT 4; ALTER ROLE shop SET statement_timeout = '1s';";
     env.query("postgres", &format!("{user} {schemas}"));
     let tenants = |more: &str| (0..6).map(|at| format!("schema=t{at}{more}")).collect::<Vec<_>>();
-    let stopped = combined_output(&up_as(&env, "shop", &tenants("")).output().unwrap());
+    let stopped = combined_output(&up_command_as_user(&env, "shop", &tenants("")).output().unwrap());
     let advice = "options=-c%20statement_timeout%3D0";
     assert!(stopped.contains("(57014)") && stopped.contains(advice), "{stopped}");
-    let done = ok(&mut up_as(&env, "shop", &tenants(&format!("&{advice}"))));
+    let done = ok(&mut up_command_as_user(&env, "shop", &tenants(&format!("&{advice}"))));
     assert_eq!(done.matches("0003_last").count(), 6, "{done}");
     env.shutdown();
 }

@@ -13,13 +13,13 @@ const SCRIPTS: [(&str, &str); 3] = [
 fn old_version_starts(env: &TestEnv) -> bool {
     env.runtime.block_on(async {
         let migrator = sequor_migrate_state::Migrator::new(&env.client().await, "shop");
-        let Ok(lease) = migrator.instance(41, TTL).await else { return false };
+        let Ok(lease) = migrator.register_app_instance(41, TTL).await else { return false };
         lease.revoke().await.is_ok()
     })
 }
 
-fn down(env: &TestEnv, database: &str) -> String {
-    let output = env.migrate("down", database).output().unwrap();
+fn run_down(env: &TestEnv, database: &str) -> String {
+    let output = env.migrate_command("down", database).output().unwrap();
     assert!(output.status.success(), "{}", combined_output(&output));
     combined_output(&output)
 }
@@ -29,32 +29,32 @@ fn old_version_starts_only_if_every_database_supports_it() {
     let env = TestEnv::new(&SCRIPTS);
     let [shop, europe] = ["sqlite", "europe"].map(|name| env.databases.data_dir().join(name));
     let other_address = format!("sqlite:{}", europe.display());
-    ok(&mut env.up("sqlite"));
+    ok(&mut env.up_command("sqlite"));
     fs::rename(&shop, &europe).unwrap();
-    let second = combined_output(&env.up("sqlite").output().unwrap());
+    let second = combined_output(&env.up_command("sqlite").output().unwrap());
     assert!(second.contains("is not the same database that previously had this address"), "{second}");
-    assert!(down(&env, "sqlite").contains("versions below 42 still cannot start"));
+    assert!(run_down(&env, "sqlite").contains("versions below 42 still cannot start"));
     assert!(!old_version_starts(&env), "two databases have had one address");
-    let ambiguous = env.migrate("unregister", "").arg(&shop).output().unwrap();
+    let ambiguous = env.migrate_command("unregister", "").arg(&shop).output().unwrap();
     assert!(
         combined_output(&ambiguous).contains("several databases have had this address"),
         "{}",
         combined_output(&ambiguous)
     );
-    down(&env, &other_address);
+    run_down(&env, &other_address);
     assert!(old_version_starts(&env), "one database has had two addresses");
 
     // Even the file's inode is the same, as with a clone from a disk image.
-    ok(&mut env.up("sqlite"));
+    ok(&mut env.up_command("sqlite"));
     let image = fs::read(&shop).unwrap();
-    down(&env, "sqlite");
+    run_down(&env, "sqlite");
     fs::write(&shop, image).unwrap();
-    assert_eq!(ok(&mut env.up("sqlite")), "nothing to do\n");
+    assert_eq!(ok(&mut env.up_command("sqlite")), "nothing to do\n");
     assert!(!old_version_starts(&env), "the clone is detected");
-    down(&env, "sqlite");
+    run_down(&env, "sqlite");
 
     for database in env.database_names() {
-        ok(&mut env.up(&database));
+        ok(&mut env.up_command(&database));
         let url = env.url(&database);
         let copy = match &*database {
             "sqlite" => {
@@ -76,9 +76,9 @@ fn old_version_starts_only_if_every_database_supports_it() {
                 format!("mysql://root@localhost/copy?{}", url.split_once('?').unwrap().1)
             }
         };
-        down(&env, &copy);
+        run_down(&env, &copy);
         assert!(!old_version_starts(&env), "only the copy of {database} has the column");
-        down(&env, &database);
+        run_down(&env, &database);
         assert!(old_version_starts(&env), "{database}");
     }
     env.shutdown();
@@ -90,20 +90,20 @@ fn copy_does_not_rerun_a_renamed_script_or_revert_a_modified_one() {
     let env = TestEnv::new(&[SCRIPTS[0], insert, ("2_row.down.sql", "DELETE FROM users;")]);
     let (shop, file) = (env.databases.data_dir().join("sqlite"), |name| env.dir.path().join(name));
     let copy = format!("sqlite:{}", shop.with_file_name("copy").display());
-    ok(&mut env.up("sqlite"));
+    ok(&mut env.up_command("sqlite"));
     fs::copy(&shop, shop.with_file_name("copy")).unwrap();
-    down(&env, "sqlite");
+    run_down(&env, "sqlite");
 
-    env.write("2_row.up.sql", "INSERT INTO users VALUES (2, '');");
-    ok(&mut env.up("sqlite"));
-    expect_rejection(&mut env.migrate("down", &copy), "2_row differs from the script that was run");
-    down(&env, "sqlite");
+    env.write_script("2_row.up.sql", "INSERT INTO users VALUES (2, '');");
+    ok(&mut env.up_command("sqlite"));
+    expect_rejection(&mut env.migrate_command("down", &copy), "2_row differs from the script that was run");
+    run_down(&env, "sqlite");
 
     ["2_row.up.sql", "2_row.down.sql"].into_iter().for_each(|name| fs::remove_file(file(name)).unwrap());
-    env.write("3_row.sql", insert.1);
-    ok(&mut env.up("sqlite"));
-    expect_rejection(&mut env.up(&copy), "3_row has the same text as 2_row");
-    ok(env.migrate("unregister", "").arg(env.url("sqlite")));
+    env.write_script("3_row.sql", insert.1);
+    ok(&mut env.up_command("sqlite"));
+    expect_rejection(&mut env.up_command(&copy), "3_row has the same text as 2_row");
+    ok(env.migrate_command("unregister", "").arg(env.url("sqlite")));
     env.shutdown();
 }
 
@@ -111,16 +111,16 @@ fn copy_does_not_rerun_a_renamed_script_or_revert_a_modified_one() {
 fn old_version_does_not_overwrite_a_corrected_down_script() {
     let wrong = ("2_row.down.sql", "DELETE FROM users;");
     let env = TestEnv::new(&[SCRIPTS[0], ("2_row.up.sql", "INSERT INTO users VALUES (1, '');"), wrong]);
-    ok(&mut env.up("sqlite"));
+    ok(&mut env.up_command("sqlite"));
     env.query("sqlite", "INSERT INTO users VALUES (99, '');");
-    env.write(wrong.0, "DELETE FROM users WHERE id = 1;");
-    ok(env.migrate("publish", "").arg(env.dir.path()));
-    env.write(wrong.0, wrong.1);
+    env.write_script(wrong.0, "DELETE FROM users WHERE id = 1;");
+    ok(env.migrate_command("publish", "").arg(env.dir.path()));
+    env.write_script(wrong.0, wrong.1);
     assert!(
-        combined_output(&env.up("sqlite").output().unwrap())
+        combined_output(&env.up_command("sqlite").output().unwrap())
             .contains("differs from the published one, which is kept")
     );
-    down(&env, "sqlite");
+    run_down(&env, "sqlite");
     assert_eq!(env.query("sqlite", "SELECT id FROM users;"), "99");
     env.shutdown();
 }

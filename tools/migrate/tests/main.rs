@@ -22,7 +22,7 @@ use sequor_broker::testing::Cluster;
 use sequor_client::Client;
 use sequor_test_support::{
     combined_output,
-    databases::{Databases, NOBODY, find},
+    databases::{Databases, NOBODY, find_program},
     ok, postgres_tls, wait_for,
 };
 use tempfile::TempDir;
@@ -37,7 +37,7 @@ struct TestEnv {
     cluster: Cluster,
     databases: Databases,
     /// The URL of the MariaDB database.
-    mariadb: Option<String>,
+    mariadb_url: Option<String>,
     dir: TempDir,
 }
 
@@ -46,9 +46,9 @@ impl TestEnv {
         let runtime = Runtime::new().unwrap();
         let cluster = runtime.block_on(Cluster::start(1)).unwrap();
         let databases = Databases::start();
-        let mariadb = mariadb::add(&databases);
-        let env = Self { runtime, cluster, databases, mariadb, dir: tempfile::tempdir().unwrap() };
-        scripts.iter().for_each(|(name, text)| env.write(name, text));
+        let mariadb_url = mariadb::create_test_database(&databases);
+        let env = Self { runtime, cluster, databases, mariadb_url, dir: tempfile::tempdir().unwrap() };
+        scripts.iter().for_each(|(name, text)| env.write_script(name, text));
         env
     }
 
@@ -57,7 +57,7 @@ impl TestEnv {
         Some(Self::new(scripts)).filter(|env| env.database_names().contains(&"postgres".to_owned()))
     }
 
-    fn write(&self, name: &str, text: &str) {
+    fn write_script(&self, name: &str, text: &str) {
         fs::write(self.dir.path().join(name), text).unwrap();
     }
 
@@ -75,7 +75,7 @@ impl TestEnv {
         match database {
             address if address.contains(':') => address.to_owned(),
             "sqlite" => format!("sqlite:{dir}/sqlite"),
-            "mariadb" => self.mariadb.clone().unwrap(),
+            "mariadb" => self.mariadb_url.clone().unwrap(),
             "archive" => self.url("postgres") + "?options=-c%20search_path%3Darchive",
             "tenant1" | "tenant2" => self.url("postgres") + "?pgbouncer=true&schema=" + database,
             "pooled" => format!("postgres://postgres@{}:{POOLER_PORT}/postgres", dir.replace('/', "%2F")),
@@ -84,10 +84,10 @@ impl TestEnv {
     }
 
     /// Builds a `sequor migrate` command with the arguments that the subcommand needs.
-    fn migrate(&self, command: &str, database: &str) -> Command {
+    fn migrate_command(&self, command: &str, database: &str) -> Command {
         let mut migrate = Command::new(env!("CARGO_BIN_EXE_sequor-migrate"));
         migrate
-            .env("SEQUOR_CONTEXT", self.cluster.dir().context())
+            .env("SEQUOR_CONTEXT", self.cluster.dir().context_path())
             .env("SEQUOR_MIGRATIONS", "shop")
             .arg(command);
         if !["why", "publish", "unregister"].contains(&command) {
@@ -99,8 +99,8 @@ impl TestEnv {
         migrate
     }
 
-    fn up(&self, database: &str) -> Command {
-        let mut up = self.migrate("up", database);
+    fn up_command(&self, database: &str) -> Command {
+        let mut up = self.migrate_command("up", database);
         up.arg(self.dir.path());
         up
     }
@@ -140,7 +140,7 @@ struct Pooler(Child);
 impl Pooler {
     /// Starts PgBouncer, or returns `None` if it is not installed.
     fn start(databases: &Databases) -> Option<Self> {
-        let (program, dir) = (find("pgbouncer")?, databases.data_dir());
+        let (program, dir) = (find_program("pgbouncer")?, databases.data_dir());
         let file = dir.join("pgbouncer.ini");
         let path = dir.display();
         let text = format!(
@@ -185,7 +185,7 @@ fn expect_success(command: Child) {
     assert!(output.status.success(), "{}", combined_output(&output));
 }
 
-fn rounds(default: u64) -> u64 {
+fn round_count(default: u64) -> u64 {
     std::env::var("SEQUOR_TEST_ROUNDS").map_or(default, |text| text.parse().expect("a number"))
 }
 
@@ -198,19 +198,19 @@ fn scripts_are_applied_once_and_reverted_and_why_shows_the_history() {
     let env =
         TestEnv::new(&[FIRST, SECOND, ("0002_more.down.sql", "DELETE FROM notes WHERE note = 'second';")]);
     for database in env.database_names() {
-        let output_text = ok(&mut env.up(&database));
+        let output_text = ok(&mut env.up_command(&database));
         assert!(output_text.contains("0001_notes") && output_text.contains("0002_more"), "{output_text}");
-        assert_eq!(ok(&mut env.up(&database)), "nothing to do\n");
+        assert_eq!(ok(&mut env.up_command(&database)), "nothing to do\n");
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "2");
-        ok(&mut env.migrate("down", &database));
+        ok(&mut env.migrate_command("down", &database));
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "1");
-        let status = ok(&mut env.migrate("status", &database));
+        let status = ok(&mut env.migrate_command("status", &database));
         assert!(status.contains("pending") && status.contains("done\n"), "{status}");
         // An older version of the application lacks this file, and gets the script from the cluster.
-        ok(env.migrate("up", &database).args(["--until", "0002_more"]));
+        ok(env.migrate_command("up", &database).args(["--until", "0002_more"]));
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "2");
     }
-    let explanation = ok(env.migrate("why", "").arg("0002_more"));
+    let explanation = ok(env.migrate_command("why", "").arg("0002_more"));
     assert!(explanation.contains("started by ") && explanation.contains("reverted"), "{explanation}");
     env.shutdown();
 }
@@ -219,24 +219,24 @@ fn scripts_are_applied_once_and_reverted_and_why_shows_the_history() {
 fn dry_run_includes_unpublished_scripts() {
     let env = TestEnv::new(&[FIRST, SECOND, ("0003_c.sql", "INSERT INTO notes VALUES ('c');")]);
     let database = &env.database_names()[0];
-    let output_text = ok(env.up(database).args(["--dry-run", "--until", "0002_more"]));
+    let output_text = ok(env.up_command(database).args(["--dry-run", "--until", "0002_more"]));
     let names: Vec<_> = output_text.lines().filter_map(|line| line.split(' ').next()).collect();
     assert_eq!(names, ["0001_notes", "0002_more"], "{output_text}");
-    let unknown = env.up(database).args(["--dry-run", "--until", "0004_d"]).output().unwrap();
+    let unknown = env.up_command(database).args(["--dry-run", "--until", "0004_d"]).output().unwrap();
     assert_eq!(unknown.status.code(), Some(2), "{}", combined_output(&unknown));
-    assert!(ok(env.migrate("publish", "").arg(env.dir.path())).starts_with("3 of 3 scripts are new"));
+    assert!(ok(env.migrate_command("publish", "").arg(env.dir.path())).starts_with("3 of 3 scripts are new"));
     env.shutdown();
 }
 
 #[test]
 fn published_but_unapplied_script_can_be_emptied() {
     let env = TestEnv::new(&[FIRST, ("0002_mistake.sql", "DROP TABLE notes;")]);
-    ok(env.migrate("publish", "").arg(env.dir.path()));
-    env.write("0002_mistake.sql", "-- nothing\n");
+    ok(env.migrate_command("publish", "").arg(env.dir.path()));
+    env.write_script("0002_mistake.sql", "-- nothing\n");
     for database in env.database_names() {
-        ok(&mut env.up(&database));
+        ok(&mut env.up_command(&database));
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "1");
-        assert_eq!(ok(&mut env.up(&database)), "nothing to do\n");
+        assert_eq!(ok(&mut env.up_command(&database)), "nothing to do\n");
     }
     env.shutdown();
 }
@@ -246,10 +246,10 @@ fn status_reports_a_partially_reverted_script() {
     let down = "INSERT INTO notes VALUES ('undone'); VACUUM; DELETE FROM nothing;";
     let env = TestEnv::new(&[FIRST, SECOND, ("0002_more.down.sql", down)]);
     for database in env.database_names() {
-        ok(&mut env.up(&database));
-        let stopped = env.migrate("down", &database).output().unwrap();
+        ok(&mut env.up_command(&database));
+        let stopped = env.migrate_command("down", &database).output().unwrap();
         assert_eq!(stopped.status.code(), Some(1), "{}", combined_output(&stopped));
-        let status = ok(&mut env.migrate("status", &database));
+        let status = ok(&mut env.migrate_command("status", &database));
         assert!(status.contains("partially reverted: run `sequor migrate down` again"), "{status}");
     }
     env.shutdown();
@@ -259,16 +259,16 @@ fn status_reports_a_partially_reverted_script() {
 fn late_script_with_a_lower_number_runs_and_a_modified_one_is_rejected() {
     let env = TestEnv::new(&[FIRST, ("0003_c.sql", "INSERT INTO notes VALUES ('c');")]);
     for database in env.database_names() {
-        ok(&mut env.up(&database));
+        ok(&mut env.up_command(&database));
     }
-    env.write("0002_b.sql", "INSERT INTO notes VALUES ('b');");
+    env.write_script("0002_b.sql", "INSERT INTO notes VALUES ('b');");
     for database in env.database_names() {
-        let output_text = ok(&mut env.up(&database));
+        let output_text = ok(&mut env.up_command(&database));
         assert!(output_text.starts_with("0002_b") && output_text.lines().count() == 1, "{output_text}");
     }
-    env.write("0003_c.sql", "INSERT INTO notes VALUES ('d');");
+    env.write_script("0003_c.sql", "INSERT INTO notes VALUES ('d');");
     let output_text =
-        expect_rejection(&mut env.up(&env.database_names()[0]), "- INSERT INTO notes VALUES ('c');");
+        expect_rejection(&mut env.up_command(&env.database_names()[0]), "- INSERT INTO notes VALUES ('c');");
     assert!(output_text.contains("+ INSERT"), "{output_text}");
     env.shutdown();
 }
@@ -277,31 +277,34 @@ fn late_script_with_a_lower_number_runs_and_a_modified_one_is_rejected() {
 fn renamed_script_is_not_run_again() {
     let env = TestEnv::new(&[FIRST]);
     for database in env.database_names() {
-        ok(&mut env.up(&database));
+        ok(&mut env.up_command(&database));
     }
     let [old, new] = ["0001_notes.sql", "1_notes.sql"].map(|name| env.dir.path().join(name));
     fs::rename(&old, &new).unwrap();
     for database in env.database_names() {
-        expect_rejection(&mut env.up(&database), "1_notes has the same text as 0001_notes");
-        expect_rejection(env.up(&database).arg("--dry-run"), "1_notes has the same text as 0001_notes");
+        expect_rejection(&mut env.up_command(&database), "1_notes has the same text as 0001_notes");
+        expect_rejection(
+            env.up_command(&database).arg("--dry-run"),
+            "1_notes has the same text as 0001_notes",
+        );
     }
     fs::write(&new, "-- a comment\nDELETE FROM notes;").unwrap();
-    let publish = &mut env.migrate("publish", "");
+    let publish = &mut env.migrate_command("publish", "");
     expect_rejection(publish.arg(env.dir.path()), "two scripts have the same number: 0001_notes");
-    ok(env.migrate("publish", "").arg("--ignore-history").arg(env.dir.path()));
+    ok(env.migrate_command("publish", "").arg("--ignore-history").arg(env.dir.path()));
     fs::rename(&new, &old).unwrap();
-    env.write(FIRST.0, FIRST.1);
+    env.write_script(FIRST.0, FIRST.1);
     for database in env.database_names() {
-        assert_eq!(ok(&mut env.up(&database)), "nothing to do\n");
+        assert_eq!(ok(&mut env.up_command(&database)), "nothing to do\n");
         // The script does not run again under a different migration set name either.
         let other = |command: &mut Command| command.args(["--name", "shop2"]).output().unwrap();
-        let output_text = combined_output(&other(&mut env.up(&database)));
+        let output_text = combined_output(&other(&mut env.up_command(&database)));
         assert!(
             output_text.contains("has a migration history from `sequor migrate` under the name shop"),
             "{output_text}"
         );
-        ok(env.migrate("adopt", &database).args(["--name", "shop2"]).arg(env.dir.path()));
-        assert_eq!(combined_output(&other(&mut env.up(&database))), "nothing to do\n");
+        ok(env.migrate_command("adopt", &database).args(["--name", "shop2"]).arg(env.dir.path()));
+        assert_eq!(combined_output(&other(&mut env.up_command(&database))), "nothing to do\n");
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "1");
     }
     env.shutdown();
@@ -313,36 +316,37 @@ fn unapplied_script_is_withdrawn_when_its_file_is_deleted() {
         TestEnv::new(&[FIRST, SECOND, ("0002_more.down.sql", "DELETE FROM notes WHERE note = 'second';")]);
     let file = |name: &str| env.dir.path().join(name);
     for database in env.database_names() {
-        ok(&mut env.up(&database));
-        ok(&mut env.migrate("down", &database));
+        ok(&mut env.up_command(&database));
+        ok(&mut env.migrate_command("down", &database));
     }
     // Rename the reverted script, and delete a script that was only published.
     fs::rename(file("0002_more.up.sql"), file("0003_more.up.sql")).unwrap();
     fs::rename(file("0002_more.down.sql"), file("0003_more.down.sql")).unwrap();
-    env.write("0004_oops.sql", "DROP TABLE notes;");
-    ok(env.migrate("publish", "").arg(env.dir.path()));
+    env.write_script("0004_oops.sql", "DROP TABLE notes;");
+    ok(env.migrate_command("publish", "").arg(env.dir.path()));
     fs::remove_file(file("0004_oops.sql")).unwrap();
-    let output_text = combined_output(&env.migrate("publish", "").arg(env.dir.path()).output().unwrap());
+    let output_text =
+        combined_output(&env.migrate_command("publish", "").arg(env.dir.path()).output().unwrap());
     assert!(
         output_text.contains("withdrew 0004_oops") && output_text.contains("0 of 2 scripts are new"),
         "{output_text}"
     );
     for database in env.database_names() {
         // Without a directory, `up` applies all published scripts.
-        let output_text = ok(&mut env.migrate("up", &database));
+        let output_text = ok(&mut env.migrate_command("up", &database));
         assert!(output_text.starts_with("0003_more") && output_text.lines().count() == 1, "{output_text}");
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "2");
     }
     // A failed script that left no changes is withdrawn too, and a later script does not reuse its rank.
-    env.write("0005_typo.sql", "SELEKT 1;");
+    env.write_script("0005_typo.sql", "SELEKT 1;");
     for database in env.database_names() {
-        assert!(!env.up(&database).output().unwrap().status.success());
+        assert!(!env.up_command(&database).output().unwrap().status.success());
     }
     fs::rename(file("0005_typo.sql"), file("0006_fixed.sql")).unwrap();
-    env.write("0006_fixed.sql", "INSERT INTO notes VALUES ('fixed');");
+    env.write_script("0006_fixed.sql", "INSERT INTO notes VALUES ('fixed');");
     for database in env.database_names() {
-        ok(&mut env.up(&database));
-        assert_eq!(ok(&mut env.migrate("up", &database)), "nothing to do\n");
+        ok(&mut env.up_command(&database));
+        assert_eq!(ok(&mut env.migrate_command("up", &database)), "nothing to do\n");
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "3");
     }
     env.shutdown();
@@ -351,9 +355,10 @@ fn unapplied_script_is_withdrawn_when_its_file_is_deleted() {
 #[test]
 fn replacing_a_script_or_reverting_nothing_is_reported() {
     let env = TestEnv::new(&[FIRST]);
-    let publish = || combined_output(&env.migrate("publish", "").arg(env.dir.path()).output().unwrap());
+    let publish =
+        || combined_output(&env.migrate_command("publish", "").arg(env.dir.path()).output().unwrap());
     publish();
-    env.write(FIRST.0, "CREATE TABLE notes (note text);");
+    env.write_script(FIRST.0, "CREATE TABLE notes (note text);");
     let output_text = publish();
     assert!(
         output_text.contains("0001_notes has changed") && output_text.contains("are new, 1 changed"),
@@ -361,18 +366,19 @@ fn replacing_a_script_or_reverting_nothing_is_reported() {
     );
 
     let file = env.databases.data_dir().join("sqlite-that-is-not-there");
-    let mut down = env.migrate("down", "sqlite");
+    let mut down = env.migrate_command("down", "sqlite");
     expect_rejection(down.env("SEQUOR_MIGRATIONS", "shpo"), "no migration is published under the name shpo");
-    let mut down = env.migrate("down", "sqlite");
+    let mut down = env.migrate_command("down", "sqlite");
     expect_rejection(&mut down, "no script of shop is applied to");
     let url = format!("sqlite:{}", file.display());
     expect_rejection(
-        env.migrate("down", "sqlite").args(["--database", &url]),
+        env.migrate_command("down", "sqlite").args(["--database", &url]),
         "no script of shop is applied to",
     );
     assert!(!file.exists());
 
-    let output_text = ok(env.migrate("adopt", "sqlite").arg(env.dir.path()).args(["--up-to", "0001_notes"]));
+    let output_text =
+        ok(env.migrate_command("adopt", "sqlite").arg(env.dir.path()).args(["--up-to", "0001_notes"]));
     assert!(output_text.contains("recorded as applied without running it"), "{output_text}");
     env.shutdown();
 }
@@ -382,28 +388,31 @@ fn script_can_change_once_it_is_applied_to_no_database() {
     let env = TestEnv::new(&[FIRST, ("0001_notes.down.sql", "DROP TABLE notes;")]);
     let [first, .., last] = &env.database_names()[..] else { panic!("there are several databases") };
     let rows = |rows: &str| {
-        env.write(FIRST.0, &format!("CREATE TABLE notes (note text); INSERT INTO notes VALUES {rows};"));
+        env.write_script(
+            FIRST.0,
+            &format!("CREATE TABLE notes (note text); INSERT INTO notes VALUES {rows};"),
+        );
     };
-    ok(&mut env.up(first));
-    ok(&mut env.migrate("down", first));
+    ok(&mut env.up_command(first));
+    ok(&mut env.migrate_command("down", first));
     rows("('a'), ('b')");
-    ok(&mut env.up(first));
+    ok(&mut env.up_command(first));
     // Recreate the database.
     env.query(first, "DROP TABLE notes; DROP TABLE sequor_migrations;");
     rows("('a'), ('b'), ('c')");
-    let output_text = combined_output(&env.up(first).output().unwrap());
+    let output_text = combined_output(&env.up_command(first).output().unwrap());
     let advice = output_text.rsplit_once("`sequor migrate unregister ").unwrap().1.split_once('`').unwrap().0;
-    ok(env.migrate("unregister", "").arg(advice));
-    ok(&mut env.up(first));
+    ok(env.migrate_command("unregister", "").arg(advice));
+    ok(&mut env.up_command(first));
     assert_eq!(env.query(first, "SELECT count(*) FROM notes;"), "3");
 
     rows("('d')");
-    let output_text = expect_rejection(&mut env.up(last), "migrate unregister");
+    let output_text = expect_rejection(&mut env.up_command(last), "migrate unregister");
     let gone = output_text.split_once("run in ").unwrap().1.split_once(". Restore").unwrap().0;
-    let unknown = expect_rejection(env.migrate("unregister", "").arg("elsewhere"), "Known databases");
+    let unknown = expect_rejection(env.migrate_command("unregister", "").arg("elsewhere"), "Known databases");
     assert!(unknown.contains(gone), "{unknown}");
-    ok(env.migrate("unregister", "").arg(gone));
-    ok(&mut env.up(last));
+    ok(env.migrate_command("unregister", "").arg(gone));
+    ok(&mut env.up_command(last));
     assert_eq!(env.query(last, "SELECT count(*) FROM notes;"), "1");
     env.shutdown();
 }
@@ -413,13 +422,13 @@ fn database_of_another_cluster_is_taken_over_only_with_the_flag() {
     let mut env = TestEnv::new(&[FIRST]);
     for database in env.database_names() {
         // Run a migration, so that the database's last fencing token is higher than the other cluster's tokens.
-        ok(&mut env.up(&database));
+        ok(&mut env.up_command(&database));
     }
     let take_over = |env: &TestEnv| {
         for database in env.database_names() {
-            expect_rejection(&mut env.up(&database), "of another cluster");
-            assert_eq!(ok(env.up(&database).arg("--from-another-cluster")), "nothing to do\n");
-            assert_eq!(ok(&mut env.up(&database)), "nothing to do\n");
+            expect_rejection(&mut env.up_command(&database), "of another cluster");
+            assert_eq!(ok(env.up_command(&database).arg("--from-another-cluster")), "nothing to do\n");
+            assert_eq!(ok(&mut env.up_command(&database)), "nothing to do\n");
             assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "1");
         }
     };
@@ -437,13 +446,13 @@ fn database_of_another_cluster_is_taken_over_only_with_the_flag() {
     let copy = async { env.client().await.kv().put(key, known.value.unwrap()).await.unwrap() };
     env.runtime.block_on(copy);
     for database in env.database_names() {
-        let output = env.up(&database).output().unwrap();
+        let output = env.up_command(&database).output().unwrap();
         assert!(
             output.status.success() && combined_output(&output).contains("was restored"),
             "{}",
             combined_output(&output)
         );
-        assert_eq!(ok(&mut env.up(&database)), "nothing to do\n");
+        assert_eq!(ok(&mut env.up_command(&database)), "nothing to do\n");
     }
     mem::swap(&mut env.cluster, &mut restored);
     take_over(&env);
@@ -459,7 +468,7 @@ fn script_can_exceed_the_cluster_transaction_size_limit() {
         (0..200).map(|_| format!("INSERT INTO notes VALUES ('{}');\n", "x".repeat(6000))).collect();
     let env = TestEnv::new(&[FIRST, ("0002_rows.sql", &rows)]);
     for database in env.database_names() {
-        ok(&mut env.up(&database));
+        ok(&mut env.up_command(&database));
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes WHERE length(note) = 6000;"), "200");
     }
     env.shutdown();
@@ -472,9 +481,9 @@ fn a_dump_can_be_the_first_script() {
     let url = |database: &str| env.url(database).replace("mysql://", "").replace("sqlite:", "");
     for database in env.database_names() {
         let mut dump = match &*database {
-            "postgres" => Command::new(find("pg_dump").unwrap()),
-            "mariadb" => Command::new(find("mariadb-dump").unwrap()),
-            _ => Command::new(find("sqlite3").unwrap()),
+            "postgres" => Command::new(find_program("pg_dump").unwrap()),
+            "mariadb" => Command::new(find_program("mariadb-dump").unwrap()),
+            _ => Command::new(find_program("sqlite3").unwrap()),
         };
         match &*database {
             "postgres" => dump.args(["--inserts", &url(&database)]),
@@ -498,7 +507,7 @@ fn a_dump_can_be_the_first_script() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("1_dump.sql"), dump).unwrap();
         let up = || {
-            let mut up = env.migrate("up", &database);
+            let mut up = env.migrate_command("up", &database);
             up.args(["--name", &database]).arg(dir.path());
             up
         };
@@ -521,8 +530,8 @@ fn a_dump_can_be_the_first_script() {
 fn each_tenant_can_have_a_schema() {
     let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
     env.query("postgres", "CREATE SCHEMA tenant1; CREATE SCHEMA tenant2;");
-    ok(&mut env.up("tenant1"));
-    let output_text = ok(env.up("tenant1").args(["--database", &env.url("tenant2")]));
+    ok(&mut env.up_command("tenant1"));
+    let output_text = ok(env.up_command("tenant1").args(["--database", &env.url("tenant2")]));
     assert!(
         output_text.lines().count() == 1 && output_text.contains("/postgres/tenant2  done"),
         "{output_text}"
@@ -534,21 +543,25 @@ fn each_tenant_can_have_a_schema() {
 #[test]
 fn new_migration_set_uses_the_saved_order() {
     let env = TestEnv::new(&[FIRST, ("0003_c.sql", "INSERT INTO notes VALUES ('c');")]);
-    let publish = |more: &[&str]| ok(env.migrate("publish", "").arg(env.dir.path()).args(more));
+    let publish = |more: &[&str]| ok(env.migrate_command("publish", "").arg(env.dir.path()).args(more));
     publish(&[]);
-    env.write("0002_late.sql", "INSERT INTO notes SELECT note || ' and late' FROM notes WHERE note = 'c';");
+    env.write_script(
+        "0002_late.sql",
+        "INSERT INTO notes SELECT note || ' and late' FROM notes WHERE note = 'c';",
+    );
     publish(&["--save-order"]);
-    ok(env.up("sqlite").args(["--name", "laptop"]));
+    ok(env.up_command("sqlite").args(["--name", "laptop"]));
     assert_eq!(env.query("sqlite", "SELECT note FROM notes;"), "first\nc\nc and late");
     env.shutdown();
 }
 
 #[test]
 fn ten_concurrent_runners_apply_each_script_once() {
-    for _ in 0..rounds(1) {
+    for _ in 0..round_count(1) {
         let env = TestEnv::new(&[FIRST, SECOND]);
         for database in env.database_names() {
-            let start = |_| env.up(&database).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+            let start =
+                |_| env.up_command(&database).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
             let runners: Vec<Child> = (0..10).map(start).collect();
             runners.into_iter().for_each(expect_success);
             assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "2");
@@ -561,13 +574,13 @@ fn ten_concurrent_runners_apply_each_script_once() {
 fn failed_script_is_rolled_back_and_applies_after_a_fix() {
     for database in TestEnv::new(&[]).database_names() {
         let env = TestEnv::new(&[FIRST]);
-        env.write("0002_bad.sql", "INSERT INTO notes VALUES ('x'); SELECT * FROM nowhere;");
-        let output = env.up(&database).output().unwrap();
+        env.write_script("0002_bad.sql", "INSERT INTO notes VALUES ('x'); SELECT * FROM nowhere;");
+        let output = env.up_command(&database).output().unwrap();
         assert_eq!(output.status.code(), Some(1));
         assert!(combined_output(&output).contains("nowhere"), "{}", combined_output(&output));
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "1");
-        env.write("0002_bad.sql", "INSERT INTO notes VALUES ('x');");
-        assert!(ok(&mut env.up(&database)).starts_with("0002_bad"));
+        env.write_script("0002_bad.sql", "INSERT INTO notes VALUES ('x');");
+        assert!(ok(&mut env.up_command(&database)).starts_with("0002_bad"));
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "2");
         env.shutdown();
     }
@@ -581,7 +594,7 @@ fn session_setting_applies_to_all_parts_of_a_script() {
         return;
     };
     let database = "postgres";
-    env.write(
+    env.write_script(
         "0002_b.sql",
         "-- sequor: no transaction
          SET search_path = archive;
@@ -589,19 +602,19 @@ fn session_setting_applies_to_all_parts_of_a_script() {
          INSERT INTO public.orders VALUES (1);
          DELETE FROM orders;",
     );
-    ok(&mut env.up(database));
+    ok(&mut env.up_command(database));
     let rows = "SELECT (SELECT count(*) FROM public.orders) || ' ' || (SELECT count(*) FROM archive.orders);";
     assert_eq!(env.query(database, rows), "1 0");
 
-    env.write("0003_c.sql", "SET search_path = archive;\nVACUUM orders;");
-    let rejected = env.up(database).output().unwrap();
+    env.write_script("0003_c.sql", "SET search_path = archive;\nVACUUM orders;");
+    let rejected = env.up_command(database).output().unwrap();
     assert!(
         combined_output(&rejected).contains("line 2 cannot run in a transaction"),
         "{}",
         combined_output(&rejected)
     );
-    env.write("0003_c.sql", "SELECT 1;\nSELEC 2;");
-    let rejected = env.up(database).output().unwrap();
+    env.write_script("0003_c.sql", "SELECT 1;\nSELEC 2;");
+    let rejected = env.up_command(database).output().unwrap();
     assert!(combined_output(&rejected).contains("in the line: SELEC 2"), "{}", combined_output(&rejected));
     env.shutdown();
 }
@@ -611,13 +624,13 @@ fn same_database_given_twice_is_rejected() {
     let env = TestEnv::new(&[FIRST]);
     for database in env.database_names() {
         let twice = ["--database", &env.url(&database)].map(str::to_owned);
-        let rejected = env.up(&database).args(twice).output().unwrap();
+        let rejected = env.up_command(&database).args(twice).output().unwrap();
         assert!(
             combined_output(&rejected).contains("specify each database only once"),
             "{}",
             combined_output(&rejected)
         );
-        assert!(ok(&mut env.up(&database)).starts_with("0001"), "the rejected run applied nothing");
+        assert!(ok(&mut env.up_command(&database)).starts_with("0001"), "the rejected run applied nothing");
     }
     env.shutdown();
 }
@@ -625,16 +638,16 @@ fn same_database_given_twice_is_rejected() {
 #[test]
 fn different_search_path_does_not_rerun_scripts() {
     let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
-    let rejected = env.up("archive").output().unwrap();
+    let rejected = env.up_command("archive").output().unwrap();
     assert!(
         combined_output(&rejected).contains("no schema on the connection's search_path exists"),
         "{}",
         combined_output(&rejected)
     );
-    ok(&mut env.up("postgres"));
+    ok(&mut env.up_command("postgres"));
     env.query("postgres", "CREATE SCHEMA archive;");
     for command in ["up", "down", "status"] {
-        let rejected = env.migrate(command, "archive").output().unwrap();
+        let rejected = env.migrate_command(command, "archive").output().unwrap();
         assert_eq!(rejected.status.code(), Some(2), "{}", combined_output(&rejected));
         assert!(
             combined_output(&rejected).contains("the history of shop is in public.sequor_migrations"),
@@ -644,11 +657,11 @@ fn different_search_path_does_not_rerun_scripts() {
     }
     assert_eq!(env.query("postgres", "SELECT count(*) FROM notes;"), "1");
     // A schema with its own migration set gets its own history table.
-    ok(env.up("archive").args(["--name", "archive"]));
+    ok(env.up_command("archive").args(["--name", "archive"]));
     let notes = "SELECT count(*) FROM archive.notes, archive.sequor_migrations WHERE script <> '';";
     assert_eq!(env.query("postgres", notes), "1");
     // The rejected commands have released the lock.
-    let status = ok(&mut env.migrate("status", "postgres"));
+    let status = ok(&mut env.migrate_command("status", "postgres"));
     assert!(!status.contains("is running migrations"), "{status}");
     env.shutdown();
 }
@@ -662,27 +675,27 @@ fn rejected_standalone_statement_is_not_treated_as_applied_on_retry() {
     };
     let database = "postgres";
     // As in pg_dump output: after this, table names must be schema-qualified.
-    env.write(
+    env.write_script(
         "0003_dump.sql",
         "SELECT pg_catalog.set_config('search_path', '', false); CREATE TABLE public.other (a int);",
     );
-    ok(&mut env.up(database));
-    env.write("0004_again.sql", "CREATE INDEX CONCURRENTLY taken ON other (a);");
+    ok(&mut env.up_command(database));
+    env.write_script("0004_again.sql", "CREATE INDEX CONCURRENTLY taken ON other (a);");
     for _ in 0..2 {
-        let output = env.up(database).output().unwrap();
+        let output = env.up_command(database).output().unwrap();
         assert!(
             !output.status.success() && combined_output(&output).contains("already exists"),
             "{}",
             combined_output(&output)
         );
     }
-    env.write("0004_again.sql", "CREATE INDEX CONCURRENTLY free ON other (a);");
-    ok(&mut env.up(database));
+    env.write_script("0004_again.sql", "CREATE INDEX CONCURRENTLY free ON other (a);");
+    ok(&mut env.up_command(database));
     env.shutdown();
 }
 
 /// Returns a statement that takes about `seconds` to run. For SQLite, it is a long recursive count.
-fn slow(database: &str, seconds: f64) -> String {
+fn slow_statement(database: &str, seconds: f64) -> String {
     match database {
         "sqlite" => {
             let count = (seconds * 4e6) as u64;
@@ -705,14 +718,14 @@ fn history_of_another_tool_is_adopted() {
     env.databases.run(&format!("{first} {history}"));
     for database in env.database_names() {
         env.query(&database, "UPDATE schema_migrations SET dirty = true;");
-        expect_rejection(&mut env.up(&database), "");
-        expect_rejection(env.migrate("adopt", &database).arg(env.dir.path()), "");
+        expect_rejection(&mut env.up_command(&database), "");
+        expect_rejection(env.migrate_command("adopt", &database).arg(env.dir.path()), "");
         env.query(&database, "UPDATE schema_migrations SET dirty = false;");
-        let output_text = expect_rejection(&mut env.up(&database), "golang-migrate");
+        let output_text = expect_rejection(&mut env.up_command(&database), "golang-migrate");
         assert!(output_text.contains("adopt"), "{output_text}");
-        let output_text = ok(env.migrate("adopt", &database).arg(env.dir.path()));
+        let output_text = ok(env.migrate_command("adopt", &database).arg(env.dir.path()));
         assert!(output_text.starts_with("0001_notes") && output_text.lines().count() == 1, "{output_text}");
-        let output_text = ok(&mut env.up(&database));
+        let output_text = ok(&mut env.up_command(&database));
         assert!(output_text.starts_with("0002_more"), "{output_text}");
     }
     env.shutdown();
@@ -726,8 +739,8 @@ fn script_with_a_minimum_version_waits_for_old_instances_to_exit() {
     let (migrator, ttl) = env.runtime.block_on(async {
         (sequor_migrate_state::Migrator::new(&env.client().await, "shop"), std::time::Duration::from_secs(10))
     });
-    let old = env.runtime.block_on(migrator.instance(41, ttl)).unwrap();
-    let up = env.up(&database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let old = env.runtime.block_on(migrator.register_app_instance(41, ttl)).unwrap();
+    let up = env.up_command(&database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     wait_for("the first script to be done", || {
         let events = env.runtime.block_on(migrator.events()).unwrap();
         events
@@ -738,17 +751,17 @@ fn script_with_a_minimum_version_waits_for_old_instances_to_exit() {
     assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "1", "the old version still runs");
     env.runtime.block_on(old.revoke()).unwrap();
     expect_success(up);
-    let rejected = env.runtime.block_on(migrator.instance(41, ttl)).unwrap_err().to_string();
+    let rejected = env.runtime.block_on(migrator.register_app_instance(41, ttl)).unwrap_err().to_string();
     assert!(rejected.contains("version 41 is too old"), "{rejected}");
-    env.runtime.block_on(migrator.instance(42, ttl)).unwrap();
+    env.runtime.block_on(migrator.register_app_instance(42, ttl)).unwrap();
 
     // A cluster that has no minimum version, such as one restored from an older backup, reads it from the database.
     let newer = env.runtime.block_on(Cluster::start(1)).unwrap();
     let older = mem::replace(&mut env.cluster, newer);
-    assert_eq!(ok(env.up(&database).arg("--from-another-cluster")), "nothing to do\n");
+    assert_eq!(ok(env.up_command(&database).arg("--from-another-cluster")), "nothing to do\n");
     let rejected = env.runtime.block_on(async {
         sequor_migrate_state::Migrator::new(&env.client().await, "shop")
-            .instance(41, ttl)
+            .register_app_instance(41, ttl)
             .await
             .unwrap_err()
             .to_string()
@@ -762,7 +775,7 @@ fn script_with_a_minimum_version_waits_for_old_instances_to_exit() {
 fn server_certificate_is_verified_as_the_url_demands() {
     let env = TestEnv::new(&[FIRST]);
     postgres_tls::assert_tls_modes_are_enforced(|url, _| {
-        let mut up = env.up(&env.database_names()[0]);
+        let mut up = env.up_command(&env.database_names()[0]);
         up.env("PGPASSWORD", "secret").args(["--name", "tls", "--ignore-history", "--database", url]);
         up.output().unwrap()
     });

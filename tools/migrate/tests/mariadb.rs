@@ -16,11 +16,11 @@ use std::{
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use sequor_test_support::{
     combined_output,
-    databases::{Databases, NOBODY, find},
+    databases::{Databases, NOBODY, find_program},
     ok, wait_for,
 };
 
-use super::{FIRST, TestEnv, blocking_commands::wait_for_output, expect_rejection, rounds};
+use super::{FIRST, TestEnv, blocking_commands::wait_for_output, expect_rejection, round_count};
 
 /// A shell wrapper that kills the server and removes its files when the wrapper's stdin closes. That happens even if
 /// the tests are killed.
@@ -29,10 +29,10 @@ const CLEANUP_WRAPPER: &str =
 
 /// Starts the shared server, and returns the directory that contains its socket. Returns `None` if MariaDB is not
 /// installed.
-fn server() -> Option<&'static Path> {
+fn shared_server_dir() -> Option<&'static Path> {
     static SERVER: OnceLock<Option<(PathBuf, ChildStdin)>> = OnceLock::new();
     let server = SERVER.get_or_init(|| {
-        let (program, install) = (find("mariadbd")?, find("mariadb-install-db")?);
+        let (program, install) = (find_program("mariadbd")?, find_program("mariadb-install-db")?);
         let dir = tempfile::tempdir().unwrap().keep();
         let data = dir.join("data");
         let command = |program: &Path| {
@@ -77,11 +77,11 @@ fn server() -> Option<&'static Path> {
 }
 
 /// Creates a MariaDB database for a test, and returns its URL.
-pub(crate) fn add(databases: &Databases) -> Option<String> {
+pub(crate) fn create_test_database(databases: &Databases) -> Option<String> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    let socket = server()?.join("socket").display().to_string();
+    let socket = shared_server_dir()?.join("socket").display().to_string();
     let name = format!("shop{}", NEXT.fetch_add(1, Ordering::Relaxed));
-    let client = find("mariadb")?;
+    let client = find_program("mariadb")?;
     let mut create = Command::new(&client);
     create.args(["--no-defaults", "-uroot", "-S", &socket, "-e", &format!("CREATE DATABASE {name}")]);
     wait_for("MariaDB to accept connections", || create.output().unwrap().status.success().then_some(()));
@@ -100,7 +100,7 @@ fn mariadb_env(scripts: &[(&str, &str)]) -> Option<TestEnv> {
 }
 
 fn start(env: &TestEnv) -> Child {
-    env.up(DATABASE).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    env.up_command(DATABASE).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
 fn kill(mut runner: Child) {
@@ -140,9 +140,9 @@ impl Writer {
 #[test]
 fn each_statement_is_applied_once_whenever_the_runner_is_killed() {
     let Some(env) = mariadb_env(&[FIRST]) else { return };
-    ok(&mut env.up(DATABASE));
+    ok(&mut env.up_command(DATABASE));
     env.query(DATABASE, "CREATE TABLE big (a int); INSERT INTO big SELECT seq FROM seq_1_to_200000;");
-    for round in 0..rounds(6) {
+    for round in 0..round_count(6) {
         let script = format!(
             "SET @note = 'round {round}'; INSERT INTO notes VALUES (@note);
              ALTER TABLE big ADD COLUMN c{round} int, ALGORITHM = COPY;
@@ -150,11 +150,11 @@ fn each_statement_is_applied_once_whenever_the_runner_is_killed() {
              CREATE TABLE t{round} AS SELECT * FROM big; RENAME TABLE t{round} TO u{round}; DROP TABLE u{round};
              INSERT INTO notes VALUES (@note);"
         );
-        env.write(&format!("{:04}_round.sql", round + 2), &script);
+        env.write_script(&format!("{:04}_round.sql", round + 2), &script);
         let first = start(&env);
         std::thread::sleep(std::time::Duration::from_millis(round * 311 % 1500));
         kill(first);
-        ok(&mut env.up(DATABASE));
+        ok(&mut env.up_command(DATABASE));
         let count = format!("SELECT count(*) FROM notes WHERE note = 'round {round}';");
         assert_eq!(env.query(DATABASE, &count), "3", "round {round}");
     }
@@ -164,9 +164,9 @@ fn each_statement_is_applied_once_whenever_the_runner_is_killed() {
 #[test]
 fn frozen_runner_executes_no_further_statement_after_waking() {
     let Some(env) = mariadb_env(&[FIRST]) else { return };
-    ok(&mut env.up(DATABASE));
+    ok(&mut env.up_command(DATABASE));
     env.query(DATABASE, "CREATE TABLE big (a int); INSERT INTO big SELECT seq FROM seq_1_to_1000000;");
-    env.write(
+    env.write_script(
         "0002_slow.sql",
         "INSERT INTO notes VALUES ('slow'); ALTER TABLE big ADD COLUMN b int, ALGORITHM = COPY;
          INSERT INTO notes VALUES ('slow'); CREATE TABLE last (a int); INSERT INTO notes VALUES ('slow');",
@@ -175,14 +175,14 @@ fn frozen_runner_executes_no_further_statement_after_waking() {
     wait_for_statement(&env, "ALTER TABLE big");
     let signal = |signal| kill_process(Pid::from_child(&frozen), signal).unwrap();
     signal(Signal::STOP);
-    let output = env.up(DATABASE).output().unwrap();
+    let output = env.up_command(DATABASE).output().unwrap();
     let output_text = combined_output(&output);
     assert!(output.status.success() && output_text.contains("0002_slow"), "{output_text}");
     signal(Signal::CONT);
     let output = frozen.wait_with_output().unwrap();
     assert!(!output.status.success(), "{}", combined_output(&output));
     assert_eq!(env.query(DATABASE, "SELECT count(*) FROM notes WHERE note = 'slow';"), "3");
-    let explanation = ok(env.migrate("why", "").arg("0002_slow"));
+    let explanation = ok(env.migrate_command("why", "").arg("0002_slow"));
     assert!(explanation.contains("applied by the previous runner: ALTER TABLE big"), "{explanation}");
     env.shutdown();
 }
@@ -202,7 +202,7 @@ fn unprivileged_runner_reports_the_connection_that_blocks_it() {
     let frozen = start(&env);
     wait_for_statement(&env, "SLEEP(IF");
     kill_process(Pid::from_child(&frozen), Signal::STOP).unwrap();
-    let mut other = env.up(&env.url(DATABASE).replace("root@", "other@"));
+    let mut other = env.up_command(&env.url(DATABASE).replace("root@", "other@"));
     let mut other = other.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let output_text = wait_for_output(&mut other, "KILL CONNECTION");
     let advice = output_text.split('`').nth(1).unwrap();
@@ -216,19 +216,19 @@ fn unprivileged_runner_reports_the_connection_that_blocks_it() {
 #[test]
 fn statement_with_an_unknown_outcome_is_not_retried_until_resolved() {
     let Some(env) = mariadb_env(&[FIRST]) else { return };
-    ok(&mut env.up(DATABASE));
-    env.write("0002_empty.sql", "TRUNCATE TABLE notes; INSERT INTO notes VALUES ('new');");
+    ok(&mut env.up_command(DATABASE));
+    env.write_script("0002_empty.sql", "TRUNCATE TABLE notes; INSERT INTO notes VALUES ('new');");
     let writer = Writer::start(&env);
     let first = start(&env);
     wait_for_statement(&env, "TRUNCATE TABLE notes");
     kill(first);
     writer.end();
     for _ in 0..2 {
-        let message = expect_rejection(&mut env.up(DATABASE), "TRUNCATE TABLE notes");
+        let message = expect_rejection(&mut env.up_command(DATABASE), "TRUNCATE TABLE notes");
         assert!(message.contains("migrate resolve"), "{message}");
     }
-    ok(env.migrate("resolve", DATABASE).args(["0002_empty", "--again"]));
-    ok(&mut env.up(DATABASE));
+    ok(env.migrate_command("resolve", DATABASE).args(["0002_empty", "--again"]));
+    ok(&mut env.up_command(DATABASE));
     assert_eq!(env.query(DATABASE, "SELECT note FROM notes;"), "new");
     env.shutdown();
 }
@@ -237,8 +237,8 @@ fn statement_with_an_unknown_outcome_is_not_retried_until_resolved() {
 fn unapplied_part_of_a_script_can_be_fixed() {
     let Some(env) = mariadb_env(&[FIRST]) else { return };
     let run_script = |text: &str| {
-        env.write("0002_two.sql", text);
-        let output = env.up(DATABASE).output().unwrap();
+        env.write_script("0002_two.sql", text);
+        let output = env.up_command(DATABASE).output().unwrap();
         (output.status.code(), combined_output(&output))
     };
     let (code, text) = run_script("CREATE TABLE two (a int); ALTER TABLE tow ADD COLUMN b int;");
@@ -249,14 +249,14 @@ fn unapplied_part_of_a_script_can_be_fixed() {
     assert!(code == Some(0), "{text}");
     // A statement that failed halfway is not retried automatically.
     let (_, text) = {
-        env.write("0003_drop.sql", "DROP TABLE two, nowhere;");
-        let output = env.up(DATABASE).output().unwrap();
+        env.write_script("0003_drop.sql", "DROP TABLE two, nowhere;");
+        let output = env.up_command(DATABASE).output().unwrap();
         (output.status.code(), combined_output(&output))
     };
     assert!(text.contains("nowhere"), "{text}");
-    expect_rejection(&mut env.up(DATABASE), "migrate resolve");
-    ok(env.migrate("resolve", DATABASE).args(["0003_drop", "--done"]));
-    assert_eq!(ok(&mut env.up(DATABASE)), "nothing to do\n");
+    expect_rejection(&mut env.up_command(DATABASE), "migrate resolve");
+    ok(env.migrate_command("resolve", DATABASE).args(["0003_drop", "--done"]));
+    assert_eq!(ok(&mut env.up_command(DATABASE)), "nothing to do\n");
     env.shutdown();
 }
 
@@ -265,17 +265,17 @@ fn writes_to_non_transactional_tables_run_standalone() {
     let Some(env) = mariadb_env(&[("0001_log.sql", "CREATE TABLE log (a int) ENGINE = MyISAM;")]) else {
         return;
     };
-    ok(&mut env.up(DATABASE));
+    ok(&mut env.up_command(DATABASE));
     let rows = "INSERT INTO log VALUES (1); INSERT INTO log VALUES (2);";
-    env.write("0002_rows.sql", rows);
-    let rejected = env.up(DATABASE).output().unwrap();
+    env.write_script("0002_rows.sql", rows);
+    let rejected = env.up_command(DATABASE).output().unwrap();
     assert!(
         rejected.status.code() == Some(2) && combined_output(&rejected).contains("the table log"),
         "{}",
         combined_output(&rejected)
     );
-    env.write("0002_rows.sql", &format!("-- sequor: no transaction\n{rows}"));
-    ok(&mut env.up(DATABASE));
+    env.write_script("0002_rows.sql", &format!("-- sequor: no transaction\n{rows}"));
+    ok(&mut env.up_command(DATABASE));
     assert_eq!(env.query(DATABASE, "SELECT count(*) FROM log;"), "2");
     env.shutdown();
 }

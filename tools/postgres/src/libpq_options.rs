@@ -18,7 +18,7 @@ use rustls::{
 use sequor_transport::crypto;
 use tokio_postgres::{Config, config::Host};
 
-use super::url::{check_password, is_ignorable, report_ignored_options, split_options};
+use super::url::{check_password_escaping, is_ignorable_option, report_ignored_options, split_options};
 
 /// The options that `tokio-postgres` parses itself.
 const DRIVER_OPTIONS: [&str; 18] = [
@@ -48,9 +48,9 @@ const DRIVER_OPTIONS: [&str; 18] = [
 /// # Errors
 /// Returns an error message if the URL is malformed, names no host, or has an unsupported TLS option.
 pub fn check_url(url: &str) -> Result<String, String> {
-    check_password(url)?;
+    check_password_escaping(url)?;
     let options = PgConnectOptions::parse(url)?;
-    report_ignored_options(&options.ignored);
+    report_ignored_options(&options.ignored_options);
     options.display_name()
 }
 
@@ -64,13 +64,13 @@ pub struct PgConnectOptions {
     /// The schema search path, if the URL sets it with a dedicated option.
     pub schema: Option<String>,
     /// The names of the ignored options, which are meant for other clients.
-    pub ignored: Vec<String>,
+    pub ignored_options: Vec<String>,
 }
 
 impl PgConnectOptions {
     /// Parses a URL. The error describes why it is invalid.
     pub fn parse(url: &str) -> Result<Self, String> {
-        let (mut kept, mut tls, mut schema, mut ignored) =
+        let (mut kept, mut tls, mut schema, mut ignored_options) =
             (Vec::new(), PgTlsOptions::default(), None, Vec::new());
         let (base, all) = split_options(url);
         for (name, value) in all {
@@ -82,14 +82,14 @@ impl PgConnectOptions {
                         "verify-ca" | "verify-full" => "require",
                         mode => mode,
                     };
-                    tls.mode = value.to_owned();
+                    tls.ssl_mode = value.to_owned();
                     kept.push(format!("sslmode={mode}"));
                 }
                 "sslrootcert" => tls.root_certs = Some(decoded()),
                 // Each client library has its own name for this option.
                 "schema" | "currentSchema" | "search_path" => schema = Some(decoded()),
                 name if DRIVER_OPTIONS.contains(&name) => kept.push(format!("{name}={value}")),
-                name if is_ignorable(name) => ignored.push(name.to_owned()),
+                name if is_ignorable_option(name) => ignored_options.push(name.to_owned()),
                 name => return Err(format!("it has the option {name}, which is not supported")),
             }
         }
@@ -103,7 +103,7 @@ impl PgConnectOptions {
             let before = config.get_options().map(|before| format!("{before} ")).unwrap_or_default();
             config.options(format!("{before}-c search_path={escaped}"));
         }
-        Ok(Self { config, tls, schema, ignored })
+        Ok(Self { config, tls, schema, ignored_options })
     }
 
     /// Returns the host, the database name and the schema, for display.
@@ -125,7 +125,7 @@ impl PgConnectOptions {
 #[derive(Debug, Default)]
 pub struct PgTlsOptions {
     /// The value of the `sslmode` option.
-    mode: String,
+    ssl_mode: String,
     /// The value of the `sslrootcert` option: a file, or `system`.
     root_certs: Option<String>,
 }
@@ -150,7 +150,7 @@ impl PgTlsOptions {
             Some("system") => (None, true),
             file => (file, false),
         };
-        let should_verify = match &*self.mode {
+        let should_verify = match &*self.ssl_mode {
             "verify-full" | "verify-ca" => true,
             "require" => self.root_certs.is_some(),
             _ => is_system,
@@ -170,7 +170,7 @@ impl PgTlsOptions {
             let provider = Arc::clone(&server.provider);
             let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build()?;
             server.ca_verifier = Some(verifier);
-            server.skips_hostname_check = self.mode != "verify-full" && !is_system;
+            server.skips_hostname_check = self.ssl_mode != "verify-full" && !is_system;
         }
         Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(server)).with_no_client_auth())
     }
@@ -236,7 +236,7 @@ mod tests {
     fn options_for_other_clients_are_ignored() {
         let read = |options: &str| PgConnectOptions::parse(&format!("postgres://me@db/shop?{options}"));
         let shared = read("pgbouncer=true&connection_limit=5&connect_timeout=3&sslmode=allow").unwrap();
-        assert_eq!(shared.ignored, ["pgbouncer", "connection_limit"]);
+        assert_eq!(shared.ignored_options, ["pgbouncer", "connection_limit"]);
         assert_eq!(shared.config.get_connect_timeout().map(std::time::Duration::as_secs), Some(3));
         assert!(
             read("sslmod=verify-full").unwrap_err().contains("the option sslmod, which is not supported")

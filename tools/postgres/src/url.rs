@@ -11,7 +11,7 @@ pub fn split_options(url: &str) -> (&str, Vec<(&str, &str)>) {
 }
 
 /// Returns whether an unknown URL option can be ignored. An option that may affect encryption is never ignored.
-pub fn is_ignorable(option: &str) -> bool {
+pub fn is_ignorable_option(option: &str) -> bool {
     let option = option.to_ascii_lowercase();
     !option.contains("ssl") && !option.contains("tls")
 }
@@ -28,7 +28,7 @@ pub fn report_ignored_options(options: &[String]) {
 
 /// Redacts anything that may be a password. In a malformed address the end of the password is unknown, so the rest is
 /// redacted too.
-pub fn redact(text: &str) -> String {
+pub fn redact_passwords(text: &str) -> String {
     match (text.split_once("://"), text.rsplit_once('@')) {
         (Some((kind, _)), Some((_, location))) => format!("{kind}://…@{location}"),
         (Some((kind, rest)), None) if rest.contains(':') => format!("{kind}://…"),
@@ -44,7 +44,7 @@ pub const ESCAPES: &str = "In a password, write a space as %20, / as %2F, # as %
 ///
 /// # Errors
 /// Returns a message for the user if the URL has a `?` before an `@`.
-pub fn check_password(url: &str) -> Result<(), String> {
+pub fn check_password_escaping(url: &str) -> Result<(), String> {
     match url.split_once('?') {
         Some((_, options)) if options.contains('@') => Err("it has a ? before the @".to_owned()),
         _ => Ok(()),

@@ -83,10 +83,10 @@ pub(crate) async fn run(args: BackupArgs, global: &GlobalArgs) -> Result<(), Cli
     let client = connection::connect(global).await?;
     let work = async {
         if args.file == Path::new("-") {
-            return to_stdout(&client).await;
+            return back_up_to_stdout(&client).await;
         }
-        let (metadata, bytes) = to_file(&client, &args.file).await?;
-        buffered_stdout::print(&describe(&args, &metadata, bytes))
+        let (metadata, bytes) = back_up_to_file(&client, &args.file).await?;
+        buffered_stdout::print(&describe_backup(&args, &metadata, bytes))
     };
     let outcome = cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await;
     // Closing waits for the release of the hold on the log, which a failed backup needs too.
@@ -94,19 +94,19 @@ pub(crate) async fn run(args: BackupArgs, global: &GlobalArgs) -> Result<(), Cli
     outcome
 }
 
-async fn to_stdout(client: &Client) -> Result<(), CliError> {
+async fn back_up_to_stdout(client: &Client) -> Result<(), CliError> {
     if is_closed(io::stdout())? {
-        return Err(CliExitCode::Usage.because("no backup was written: standard output is closed"));
+        return Err(CliExitCode::Usage.with_message("no backup was written: standard output is closed"));
     }
     let mut output = BufferedStdout::new();
-    let copied = copy(client, async |bytes| {
+    let copied = stream_backup(client, async |bytes| {
         output.buffer().extend_from_slice(bytes);
         output.flush().await
     });
     // A truncated backup is useless, so a closed pipe is an error here.
     copied.await.map(drop).map_err(|failure| match failure {
         CliError::BrokenPipe => {
-            CliExitCode::Error.because("the backup is incomplete: the reader closed the pipe")
+            CliExitCode::Error.with_message("the backup is incomplete: the reader closed the pipe")
         }
         other => other,
     })
@@ -119,7 +119,7 @@ fn is_closed(stream: impl AsFd) -> io::Result<bool> {
     Ok(fcntl_getfl(&stream)? & OFlags::RWMODE == OFlags::RDWR && fstat(&stream)?.st_rdev == null)
 }
 
-async fn to_file(client: &Client, path: &Path) -> Result<(BackupMetadata, u64), CliError> {
+async fn back_up_to_file(client: &Client, path: &Path) -> Result<(BackupMetadata, u64), CliError> {
     // If the path is a symlink, replace its target and not the link itself.
     let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
     if fs::metadata(path).is_ok_and(|existing| !existing.is_file()) {
@@ -129,7 +129,7 @@ async fn to_file(client: &Client, path: &Path) -> Result<(BackupMetadata, u64), 
     let mut partial = path.as_os_str().to_owned();
     partial.push(PARTIAL_SUFFIX);
     let partial = PathBuf::from(partial);
-    write(client, &partial, path).await.map_err(|failed| {
+    write_via_temp_file(client, &partial, path).await.map_err(|failed| {
         if !matches!(failed, WriteBackupError::Busy | WriteBackupError::UnsafePath(_)) {
             // Remove the incomplete backup file.
             let _best_effort = fs::remove_file(&partial);
@@ -154,12 +154,12 @@ impl WriteBackupError {
         match self {
             Self::Backup(error) => error.into(),
             Self::File(error) => {
-                CliExitCode::Error.because(format!("cannot write the backup to {path}")).caused_by(&error)
+                CliExitCode::Error.with_message(format!("cannot write the backup to {path}")).caused_by(&error)
             }
-            Self::Busy => CliExitCode::Precondition.because(format!(
+            Self::Busy => CliExitCode::Precondition.with_message(format!(
                 "another `sequor backup` is writing to {path}: wait for it, or choose another file"
             )),
-            Self::UnsafePath(existing) => CliExitCode::Precondition.because(format!(
+            Self::UnsafePath(existing) => CliExitCode::Precondition.with_message(format!(
                 "{} is a link, or belongs to another user: remove it, or write to a directory that only you can \
                  modify",
                 sanitize_path(&existing)
@@ -180,12 +180,12 @@ impl From<io::Error> for WriteBackupError {
     }
 }
 
-async fn write(
+async fn write_via_temp_file(
     client: &Client,
     partial: &Path,
     path: &Path,
 ) -> Result<(BackupMetadata, u64), WriteBackupError> {
-    let file = open_partial(partial)?;
+    let file = open_temp_file(partial)?;
     let (metadata, bytes) = copy_to_file(client, file.try_clone()?).await?;
     file.sync_all()?;
     fs::rename(partial, path)?;
@@ -196,11 +196,11 @@ async fn write(
 }
 
 /// Opens and locks the temporary file. Reuses a file that a killed backup left behind.
-fn open_partial(partial: &Path) -> Result<File, WriteBackupError> {
+fn open_temp_file(partial: &Path) -> Result<File, WriteBackupError> {
     let mut options = OpenOptions::new();
     let created = options.write(true).create_new(true).mode(0o600).open(partial);
     let file = match created {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => reopen_partial(partial)?,
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => reopen_temp_file(partial)?,
         created => created?,
     };
     match file.try_lock() {
@@ -219,7 +219,7 @@ fn open_partial(partial: &Path) -> Result<File, WriteBackupError> {
 
 /// Opens an existing temporary file, if it is a regular file that this user owns. If another user owned it, that user
 /// could read the backup. A link could redirect the write to another file.
-fn reopen_partial(partial: &Path) -> Result<File, WriteBackupError> {
+fn reopen_temp_file(partial: &Path) -> Result<File, WriteBackupError> {
     let is_own = |existing: &fs::Metadata| {
         existing.is_file() && existing.uid() == geteuid().as_raw() && existing.nlink() <= 1
     };
@@ -242,7 +242,7 @@ fn reopen_partial(partial: &Path) -> Result<File, WriteBackupError> {
 /// Writes on another thread, because the hold on the log must be renewed while a named pipe or a disk stalls.
 async fn copy_to_file(client: &Client, file: File) -> Result<(BackupMetadata, u64), WriteBackupError> {
     let mut file = tokio::fs::File::from_std(file);
-    copy(client, async |bytes| {
+    stream_backup(client, async |bytes| {
         file.write_all(bytes).await?;
         Ok(file.flush().await?)
     })
@@ -250,14 +250,14 @@ async fn copy_to_file(client: &Client, file: File) -> Result<(BackupMetadata, u6
 }
 
 /// Passes each chunk of a new backup to `write`. Returns the metadata, and the size in bytes.
-async fn copy<E: From<BackupError>>(
+async fn stream_backup<E: From<BackupError>>(
     client: &Client,
     mut write: impl AsyncFnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(BackupMetadata, u64), E> {
-    let progress = progress("copied");
+    let progress = new_progress_bar("copied");
     progress.set_length(1);
     progress.set_message(", fetching a checkpoint");
-    let mut backup = client.backup().await?;
+    let mut backup = client.cluster().backup().await?;
     let mut bytes = 0;
     while let Some(chunk) = backup.next().await? {
         write(&chunk).await?;
@@ -270,7 +270,7 @@ async fn copy<E: From<BackupError>>(
     Ok((*backup.metadata(), bytes))
 }
 
-fn describe(args: &BackupArgs, metadata: &BackupMetadata, bytes: u64) -> String {
+fn describe_backup(args: &BackupArgs, metadata: &BackupMetadata, bytes: u64) -> String {
     let contents = &metadata.extent;
     if args.output == OutputFormat::Json {
         let summary = BackupJson {
@@ -293,12 +293,12 @@ fn describe(args: &BackupArgs, metadata: &BackupMetadata, bytes: u64) -> String 
         format_timestamp(i64::try_from(metadata.started_ms).unwrap_or(i64::MAX)),
         format_thousands(bytes),
         sanitize_path(&args.file),
-        shell_quoting::quote(&args.file),
+        shell_quoting::quote_path(&args.file),
     )
 }
 
 /// Returns a progress bar with an ETA, shown only on a terminal. It is cleared on drop.
-pub(crate) fn progress(verb: &str) -> ProgressBar {
+pub(crate) fn new_progress_bar(verb: &str) -> ProgressBar {
     let template = format!("{verb} {{bar:20}} {{percent}} %, {{elapsed}}, {{eta}} to go{{msg}}");
     progress_bar(&template).with_finish(ProgressFinish::AndClear)
 }

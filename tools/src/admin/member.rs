@@ -7,7 +7,7 @@ use sequor_cli_common::{
     cluster_status::shorten_timeouts,
     connection, context_file,
     exit_codes::{CliError, CliExitCode},
-    global_flags::{GlobalArgs, OutputFormat, number},
+    global_flags::{GlobalArgs, OutputFormat, parse_number},
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         cluster_wait_notice::{self, WaitNoticeDelay},
@@ -88,7 +88,7 @@ Examples:
   sequor member promote 4 --request-timeout 10min")]
     Promote {
         /// Id of the broker.
-        #[arg(value_parser = number)]
+        #[arg(value_parser = parse_number)]
         id: u64,
     },
     /// Permanently remove a broker from the cluster. The broker stops.
@@ -99,7 +99,7 @@ Examples:
   sequor member remove 2")]
     Remove {
         /// Id of the broker.
-        #[arg(value_parser = number)]
+        #[arg(value_parser = parse_number)]
         id: u64,
     },
     /// Add a broker that replaces another one, for example after a disk failure.
@@ -114,7 +114,7 @@ Examples:
         /// Directory that `certs init` created. It must still hold ca-peers.key.
         dir: PathBuf,
         /// Id of the broker to replace.
-        #[arg(value_parser = number)]
+        #[arg(value_parser = parse_number)]
         id: u64,
         /// Address of the new broker. Default: that of the old one.
         #[arg(value_name = "HOST:PORT")]
@@ -149,7 +149,7 @@ Examples:
   sequor member move 2 10.0.0.9:7400")]
     Move {
         /// Id of the broker.
-        #[arg(value_parser = number)]
+        #[arg(value_parser = parse_number)]
         id: u64,
         /// New address of the broker.
         #[arg(value_name = "HOST:PORT")]
@@ -162,36 +162,38 @@ Examples:
   sequor member transfer 3")]
     Transfer {
         /// Id of the new leader. Default: the voter with the most up-to-date log.
-        #[arg(value_parser = number)]
+        #[arg(value_parser = parse_number)]
         id: Option<u64>,
     },
 }
 
 pub(crate) async fn run(args: MemberArgs, global: &GlobalArgs) -> Result<(), CliError> {
     match args.command {
-        MemberCommand::Add { dir, address } => return add(&dir, Some(address), None, global).await,
-        MemberCommand::Replace { dir, id, address } => return add(&dir, address, Some(id), global).await,
+        MemberCommand::Add { dir, address } => return add_member(&dir, Some(address), None, global).await,
+        MemberCommand::Replace { dir, id, address } => {
+            return add_member(&dir, address, Some(id), global).await;
+        }
         MemberCommand::Recover { data, dir, cluster_args } => {
-            return restore::recover(&data, &dir, &cluster_args);
+            return restore::recover_from_data_dir(&data, &dir, &cluster_args);
         }
         _ => {}
     }
     let client = connection::connect(global).await?;
     let work = async {
         match args.command {
-            MemberCommand::List { output } => list(&client, output).await,
+            MemberCommand::List { output } => list_members(&client, output).await,
             MemberCommand::Promote { id } => {
-                change(&client, id, MemberChange::Promote).await?;
+                change_member(&client, id, MemberChange::Promote).await?;
                 wait_for_membership_change(&client, global).await?;
                 update_context_file(&client, global).await
             }
             MemberCommand::Remove { id } => {
-                change(&client, id, MemberChange::Remove).await?;
+                change_member(&client, id, MemberChange::Remove).await?;
                 wait_for_membership_change(&client, global).await?;
                 update_context_file(&client, global).await
             }
             MemberCommand::Move { id, address } => {
-                change(&client, id, MemberChange::SetAddress { address: address.to_string() }).await?;
+                change_member(&client, id, MemberChange::SetAddress { address: address.to_string() }).await?;
                 match is_reachable_at(id, &address, global).await? {
                     true => update_context_file(&client, global).await,
                     // Do not update the context file yet: with a wrong address in it, the next command might reach no
@@ -202,7 +204,7 @@ pub(crate) async fn run(args: MemberArgs, global: &GlobalArgs) -> Result<(), Cli
                     )),
                 }
             }
-            MemberCommand::Transfer { id } => transfer(&client, id).await,
+            MemberCommand::Transfer { id } => transfer_leadership(&client, id).await,
             MemberCommand::Add { .. } | MemberCommand::Replace { .. } | MemberCommand::Recover { .. } => {
                 Ok(())
             }
@@ -213,7 +215,7 @@ pub(crate) async fn run(args: MemberArgs, global: &GlobalArgs) -> Result<(), Cli
     Ok(())
 }
 
-async fn change(client: &Client, id: u64, change: MemberChange) -> Result<(), CliError> {
+async fn change_member(client: &Client, id: u64, change: MemberChange) -> Result<(), CliError> {
     Ok(client.call(ChangeMemberRequest { member: BrokerId(id), change }).await?)
 }
 
@@ -226,7 +228,7 @@ async fn wait_for_membership_change(client: &Client, global: &GlobalArgs) -> Res
     while client.call(ListMembersRequest).await?.members.iter().any(is_changing) {
         if Instant::now() >= deadline {
             let text = "the change is committed, but not complete: `sequor member list` shows its progress";
-            return Err(CliExitCode::Unreachable.because(text));
+            return Err(CliExitCode::Unreachable.with_message(text));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -236,9 +238,9 @@ async fn wait_for_membership_change(client: &Client, global: &GlobalArgs) -> Res
 /// Writes the current members to the context file, so that later commands use their addresses. Changes only the context
 /// file that `certs init` created.
 async fn update_context_file(client: &Client, global: &GlobalArgs) -> Result<(), CliError> {
-    let context = context_file::find(global)?;
+    let context = context_file::find_context_file(global)?;
     let Some(Ok(Some(cluster))) = context.parent().map(ClusterDir::find) else { return Ok(()) };
-    if cluster.context() == context {
+    if cluster.context_path() == context {
         let members = client.call(ListMembersRequest).await?.members;
         let address =
             |member: &MemberInfo| member.address.parse().expect("the cluster stores valid addresses");
@@ -251,13 +253,13 @@ async fn update_context_file(client: &Client, global: &GlobalArgs) -> Result<(),
 
 /// Returns whether a broker of this cluster responds at `address`.
 async fn is_reachable_at(id: u64, address: &Address, global: &GlobalArgs) -> Result<bool, CliError> {
-    let mut config = connection::config(global)?;
+    let mut config = connection::load_client_config(global)?;
     config.brokers = vec![Member { id: BrokerId(id), address: address.to_string() }];
     shorten_timeouts(&mut config);
     Ok(Client::connect(&config).await.is_ok())
 }
 
-async fn transfer(client: &Client, id: Option<u64>) -> Result<(), CliError> {
+async fn transfer_leadership(client: &Client, id: Option<u64>) -> Result<(), CliError> {
     let to = match id {
         Some(id) => BrokerId(id),
         None => {
@@ -266,7 +268,7 @@ async fn transfer(client: &Client, id: Option<u64>) -> Result<(), CliError> {
                 members.iter().filter(|member| member.role == MemberRole::Voter && Some(member.id) != leader);
             let best = others.filter_map(|member| Some((member.lag?, member.id))).min();
             let none = "no other broker can become the leader: see `sequor member list`";
-            best.ok_or_else(|| CliExitCode::Precondition.because(none))?.1
+            best.ok_or_else(|| CliExitCode::Precondition.with_message(none))?.1
         }
     };
     Ok(client.call(ChangeMemberRequest { member: to, change: MemberChange::TransferLeadership }).await?)
@@ -284,7 +286,7 @@ struct MemberJson<'a> {
     snapshot: Option<SnapshotProgress>,
 }
 
-async fn list(client: &Client, format: OutputFormat) -> Result<(), CliError> {
+async fn list_members(client: &Client, format: OutputFormat) -> Result<(), CliError> {
     let mut output = BufferedStdout::new();
     let mut table = Table::new(["broker", "address", "role", "log"]);
     let ListMembersResponse { members, leader, .. } = client.call(ListMembersRequest).await?;
@@ -317,16 +319,16 @@ async fn list(client: &Client, format: OutputFormat) -> Result<(), CliError> {
             (None, Some(lag)) => (format!("{lag} behind"), RowStyle::Plain),
             (None, None) => ("no response".to_owned(), RowStyle::Bad),
         };
-        table.row(style, [id.to_string(), address.clone(), role_text, log]);
+        table.add_row(style, [id.to_string(), address.clone(), role_text, log]);
     }
     if format == OutputFormat::Table {
-        output.buffer().extend_from_slice(table.text(0..1).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(0..1).as_bytes());
     }
     output.flush().await
 }
 
 /// Adds a broker as a learner, optionally as the replacement of another broker.
-async fn add(
+async fn add_member(
     dir: &std::path::Path,
     address: Option<Address>,
     replaces: Option<u64>,
@@ -334,7 +336,7 @@ async fn add(
 ) -> Result<(), CliError> {
     let cluster = ClusterDir::open(dir).map_err(to_failure)?;
     // The CA keys in `dir` belong to its own cluster, so ignore any other context.
-    let global = GlobalArgs { context: Some(cluster.context()), ..global.clone() };
+    let global = GlobalArgs { context: Some(cluster.context_path()), ..global.clone() };
     let client = connection::connect(&global).await?;
     let work = async {
         let listed = client.call(ListMembersRequest).await?;
@@ -342,7 +344,7 @@ async fn add(
             let old = listed.members.iter().find(|member| member.id == BrokerId(id));
             old.ok_or_else(|| {
                 CliExitCode::Precondition
-                    .because(format!("the cluster has no broker {id}: see `sequor member list`"))
+                    .with_message(format!("the cluster has no broker {id}: see `sequor member list`"))
             })
         });
         let replaced = replaced.transpose()?;
@@ -361,12 +363,12 @@ async fn add(
         let new_member = cluster.add_broker(id, &address, &listed.genesis).map_err(to_failure)?;
         let change = MemberChange::Add {
             address: address.to_string(),
-            certificate: new_member.certificate(),
+            certificate: new_member.certificate_fingerprint(),
             replaces: replaces.map(BrokerId),
         };
         let added = client.call(ChangeMemberRequest { member: id, change }).await;
         if let Err(CallError::Rejected(rejection)) = &added
-            && rejection.class() == RetryClass::Permanent
+            && rejection.retry_class() == RetryClass::Permanent
         {
             // The cluster rejected the broker, so remove its directory: the next new broker reuses this id. If the
             // removal fails, the next `member add` finds the leftover files.
@@ -374,20 +376,20 @@ async fn add(
         }
         added?;
         update_context_file(&client, &global).await?;
-        buffered_stdout::print(&describe(&cluster, &new_member, id))
+        buffered_stdout::print(&describe_new_member(&cluster, &new_member, id))
     };
     cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await?;
     client.close_without_flush().await;
     Ok(())
 }
 
-fn describe(cluster: &ClusterDir, new_member: &NewMemberDir, id: BrokerId) -> String {
+fn describe_new_member(cluster: &ClusterDir, new_member: &NewMemberDir, id: BrokerId) -> String {
     format!(
         "broker {id} has joined the cluster as a learner\n\nCopy {} to its machine, and keep no other copy. Open its \
          port for UDP and TCP, and start it:\n\n  sequor serve --config {}\n\nThen promote it to a voter:\n\n  sequor --context \
          {} member promote {id}\n",
         sanitize_path(new_member.path()),
-        shell_quoting::quote(&new_member.config()),
-        shell_quoting::quote(&cluster.context()),
+        shell_quoting::quote_path(&new_member.config_path()),
+        shell_quoting::quote_path(&cluster.context_path()),
     )
 }

@@ -6,7 +6,7 @@
 use std::{env, path::PathBuf, thread};
 
 use sequor_broker::{
-    config::{Config, KEYS, PartialConfig, variable},
+    config::{Config, KEYS, PartialConfig, env_var_name},
     io,
     setup::{bootstrap_data, check_finished},
 };
@@ -37,7 +37,7 @@ pub struct ServeArgs {
     bootstrap_dir: Option<PathBuf>,
 
     /// Set a configuration key. It overrides the file and the environment. Can be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_assignment)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_config_override)]
     set: Vec<(String, String)>,
 
     /// Exit immediately, as if killed, when stdin closes, which means that the parent process is gone.
@@ -54,14 +54,14 @@ pub fn run(args: ServeArgs) -> Result<(), CliError> {
     for (key, value) in args.set {
         flags
             .set(&key, &value)
-            .map_err(|reason| CliExitCode::Usage.because(format!("--set {key}: the value {reason}")))?;
-        overridden.push(variable(&key));
+            .map_err(|reason| CliExitCode::Usage.with_message(format!("--set {key}: the value {reason}")))?;
+        overridden.push(env_var_name(&key));
     }
     // If a flag sets a key, its environment variable is ignored, even if it is invalid.
     let environment =
         env::vars_os().filter(|(name, _)| !overridden.iter().any(|variable| *name == **variable));
     let config = Config::load(&args.config, environment, flags)
-        .map_err(|error| CliExitCode::Usage.because("cannot start the broker").caused_by(&error))?;
+        .map_err(|error| CliExitCode::Usage.with_message("cannot start the broker").caused_by(&error))?;
     if let Some(first) = &args.bootstrap_dir
         && bootstrap_data(first, &config.data).map_err(to_failure)?
     {
@@ -69,7 +69,7 @@ pub fn run(args: ServeArgs) -> Result<(), CliError> {
     }
     check_finished(&config.data).map_err(to_failure)?;
     if args.die_with_stdin {
-        thread::spawn(die_with_stdin);
+        thread::spawn(exit_when_stdin_closes);
     }
     let served = io::run(&config);
     // Do not wait long for a slow reader of the log output. The broker has installed its own handlers for the stop
@@ -81,7 +81,8 @@ pub fn run(args: ServeArgs) -> Result<(), CliError> {
             io::ServeError::Directory(OpenDirError::InUse { .. }) => CliExitCode::Precondition,
             _ => CliExitCode::Error,
         };
-        exit.because(format!("the broker configured in {} failed", args.config.display())).caused_by(&error)
+        exit.with_message(format!("the broker configured in {} failed", args.config.display()))
+            .caused_by(&error)
     })
 }
 
@@ -89,7 +90,7 @@ pub fn run(args: ServeArgs) -> Result<(), CliError> {
 ///
 /// # Errors
 /// Returns a message for the user if `text` has no `=`, or if the key is not a configuration key.
-pub fn parse_assignment(text: &str) -> Result<(String, String), String> {
+pub fn parse_config_override(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     if KEYS.contains(&key) {
         return Ok((key.to_owned(), value.to_owned()));
@@ -99,7 +100,7 @@ pub fn parse_assignment(text: &str) -> Result<(String, String), String> {
 
 /// Exits the process when stdin is closed. There is no graceful shutdown, because a broker must survive a kill at any
 /// time.
-fn die_with_stdin() {
+fn exit_when_stdin_closes() {
     let _eof = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
     io::process::signals::exit(CliExitCode::Error as i32);
 }

@@ -5,8 +5,8 @@
 
 use sequor_cli_common::{
     cluster_status::{
-        BrokerStatusRow, KnownBrokers, compare_state_hashes, describe_resources, leader, role,
-        shorten_timeouts,
+        BrokerStatusRow, KnownBrokers, compare_state_hashes, describe_resource_shortage, find_quorum_leader,
+        raft_role_name, shorten_timeouts,
     },
     connection,
     exit_codes::CliError,
@@ -40,14 +40,14 @@ struct StatusJson<'a> {
 }
 
 pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let mut config = connection::config(global)?;
+    let mut config = connection::load_client_config(global)?;
     let timeout = shorten_timeouts(&mut config);
     let brokers = config.brokers.clone();
     let (rows, connect_error) = match Client::connect(&config).await {
         // Query the brokers in the context file, and any others that they know of.
         Ok(client) => {
             let members = KnownBrokers::discover(&client, timeout).await?;
-            (members.fetch_rows(&client, timeout).await, None)
+            (members.fetch_status_rows(&client, timeout).await, None)
         }
         Err(error @ (ConnectError::Tls(_) | ConnectError::NoBroker | ConnectError::Socket(_))) => {
             return Err(error.into());
@@ -62,7 +62,7 @@ pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), Cli
             serde_json::to_string(&StatusJson { brokers: &rows }).expect("rows have string keys") + "\n"
         }
     })?;
-    match leader(&rows).and_then(|_| compare_state_hashes(&rows)) {
+    match find_quorum_leader(&rows).and_then(|_| compare_state_hashes(&rows)) {
         Ok(()) => Ok(()),
         // If connecting failed, add that error as the cause.
         Err(failure) => Err(connect_error.iter().fold(failure, |failure, cause| failure.caused_by(cause))),
@@ -94,18 +94,20 @@ fn render(rows: &[BrokerStatusRow]) -> String {
             row.id.to_string(),
             sanitize(&row.address),
             sanitize(row.version.as_deref().unwrap_or("-")),
-            row.role.map_or(row.snapshot.map_or("unreachable", |_| "receiving a snapshot"), role).to_owned(),
+            row.role
+                .map_or(row.snapshot.map_or("unreachable", |_| "receiving a snapshot"), raft_role_name)
+                .to_owned(),
             number(row.term),
             number(row.leader),
             number(row.last_index),
             number(row.commit),
             number(row.applied),
             number(row.end_offset),
-            if row.reachable { describe_resources(row.exhausted) } else { "-" }.to_owned(),
+            if row.reachable { describe_resource_shortage(row.exhausted) } else { "-" }.to_owned(),
         ];
-        table.row(style, cells);
+        table.add_row(style, cells);
     }
-    table.text(4..10)
+    table.render_text(4..10)
 }
 
 #[cfg(test)]
@@ -158,27 +160,27 @@ mod tests {
     #[test]
     fn leader_needs_a_quorum_of_followers_in_its_term() {
         let (leads, follows) = (row(1, RaftRole::Leader, 2, Some(1)), row(2, RaftRole::Follower, 2, Some(1)));
-        let no_leader =
-            CliExitCode::Unhealthy.because("there is no leader that a majority of the 3 brokers follows");
-        let none = |rows: &[BrokerStatusRow]| leader(rows) == Err(no_leader.clone());
-        assert_eq!(leader(&[leads.clone(), follows.clone(), unreachable_row(3)]).unwrap(), 1);
+        let no_leader = CliExitCode::Unhealthy
+            .with_message("there is no leader that a majority of the 3 brokers follows");
+        let none = |rows: &[BrokerStatusRow]| find_quorum_leader(rows) == Err(no_leader.clone());
+        assert_eq!(find_quorum_leader(&[leads.clone(), follows.clone(), unreachable_row(3)]).unwrap(), 1);
         let learner = BrokerStatusRow { voter: false, ..unreachable_row(4) };
-        assert_eq!(leader(&[leads.clone(), follows, unreachable_row(3), learner]).unwrap(), 1);
+        assert_eq!(find_quorum_leader(&[leads.clone(), follows, unreachable_row(3), learner]).unwrap(), 1);
         assert!(
             none(&[leads.clone(), unreachable_row(2), unreachable_row(3)]),
             "the leader has no followers"
         );
         let later = row(2, RaftRole::Follower, 3, Some(1));
         assert!(none(&[leads, later, unreachable_row(3)]), "a leader of another term");
-        let unreachable = leader(&[unreachable_row(1), unreachable_row(2), unreachable_row(3)]);
-        assert_eq!(unreachable, Err(CliExitCode::Unreachable.because("none of 3 brokers responds")));
+        let unreachable = find_quorum_leader(&[unreachable_row(1), unreachable_row(2), unreachable_row(3)]);
+        assert_eq!(unreachable, Err(CliExitCode::Unreachable.with_message("none of 3 brokers responds")));
     }
 
     #[test]
     fn error_names_a_leader_that_only_its_followers_reach() {
         let error = |other| {
             let rows = [unreachable_row(1), row(2, RaftRole::Follower, 2, Some(1)), other];
-            leader(&rows).unwrap_err().to_string()
+            find_quorum_leader(&rows).unwrap_err().to_string()
         };
         assert_eq!(
             error(unreachable_row(3)),

@@ -57,14 +57,14 @@ impl HostInfo {
             processor: cpus.as_ref().and_then(|cpus| cpus.model_name(0)).unwrap_or("unknown").to_owned(),
             processors: thread::available_parallelism().map_or(1, Into::into),
             memory_bytes: Meminfo::current().map_or(0, |memory| memory.mem_total),
-            filesystem: dir.and_then(filesystem),
+            filesystem: dir.and_then(describe_filesystem),
             load_average: LoadAverage::current()
                 .map_or(0.0, |load| (f64::from(load.one) * 100.0).round() / 100.0),
         }
     }
 
     /// Returns a label and a formatted value for each fact, and for the current time.
-    pub fn rows(&self) -> Vec<(&'static str, String)> {
+    pub fn labelled_values(&self) -> Vec<(&'static str, String)> {
         let build = if self.optimised { "release" } else { "debug" };
         vec![
             ("sequor", format!("{}, {build} build", self.sequor)),
@@ -99,7 +99,7 @@ impl HostInfo {
     }
 }
 
-fn filesystem(dir: &Path) -> Option<String> {
+fn describe_filesystem(dir: &Path) -> Option<String> {
     let magic =
         path::absolute(dir).ok()?.ancestors().find_map(|dir| statfs(dir).ok())?.f_type as u64 & 0xffff_ffff;
     let known = FILESYSTEMS.iter().find(|(number, _)| *number == magic);

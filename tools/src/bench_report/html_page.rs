@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use super::{
-    escape,
+    escape_html,
     svg_line_chart::{Chart, dark_theme_css},
 };
 
@@ -35,63 +35,68 @@ pub struct HtmlPage {
 impl HtmlPage {
     /// Starts a page with its title and the warnings that apply to all results, so that a reader sees them first.
     pub fn new(title: &str, warnings: &[String]) -> Self {
-        let mut page = Self { title: escape(title), body: element("h1", title) };
-        warnings.iter().for_each(|warning| page.warning(warning));
+        let mut page = Self { title: escape_html(title), body: render_element("h1", title) };
+        warnings.iter().for_each(|warning| page.add_warning(warning));
         page
     }
 
     /// Appends the heading of a section.
-    pub fn heading(&mut self, text: &str) {
-        self.body += &element("h2", text);
+    pub fn add_heading(&mut self, text: &str) {
+        self.body += &render_element("h2", text);
     }
 
     /// Appends a paragraph.
-    pub fn paragraph(&mut self, text: &str) {
-        self.body += &element("p", text);
+    pub fn add_paragraph(&mut self, text: &str) {
+        self.body += &render_element("p", text);
     }
 
     /// Appends a highlighted paragraph with a main result.
-    pub fn headline(&mut self, text: &str) {
-        self.body += &element("p class=\"headline\"", text);
+    pub fn add_headline(&mut self, text: &str) {
+        self.body += &render_element("p class=\"headline\"", text);
     }
 
     /// Appends a warning.
-    pub fn warning(&mut self, text: &str) {
-        self.body += &element("p class=\"warning\"", &format!("Warning: {text}"));
+    pub fn add_warning(&mut self, text: &str) {
+        self.body += &render_element("p class=\"warning\"", &format!("Warning: {text}"));
     }
 
     /// Appends preformatted text.
-    pub fn preformatted(&mut self, text: &str) {
-        self.body += &element("pre", text);
+    pub fn add_preformatted(&mut self, text: &str) {
+        self.body += &render_element("pre", text);
     }
 
     /// Appends preformatted text that is hidden until the reader clicks on `summary`.
-    pub fn collapsed(&mut self, summary: &str, text: &str) {
-        let _ =
-            writeln!(self.body, "<details>{}{}</details>", element("summary", summary), element("pre", text));
+    pub fn add_collapsed_text(&mut self, summary: &str, text: &str) {
+        let _ = writeln!(
+            self.body,
+            "<details>{}{}</details>",
+            render_element("summary", summary),
+            render_element("pre", text)
+        );
     }
 
     /// Appends a chart.
-    pub fn chart(&mut self, chart: &Chart) {
-        self.body += &chart.inline_svg();
+    pub fn add_chart(&mut self, chart: &Chart) {
+        self.body += &chart.render_inline_svg();
     }
 
     /// Appends a table with right-aligned cells.
-    pub fn table(&mut self, header: &[impl AsRef<str>], rows: impl IntoIterator<Item = Vec<String>>) {
-        let header: String = header.iter().map(|cell| element("th", cell.as_ref())).collect();
+    pub fn add_table(&mut self, header: &[impl AsRef<str>], rows: impl IntoIterator<Item = Vec<String>>) {
+        let header: String = header.iter().map(|cell| render_element("th", cell.as_ref())).collect();
         let _ = writeln!(self.body, "<div class=\"wide\"><table><thead><tr>{header}</tr></thead><tbody>");
         for row in rows {
-            let cells: String = row.iter().map(|cell| element("td", cell)).collect();
+            let cells: String = row.iter().map(|cell| render_element("td", cell)).collect();
             let _ = writeln!(self.body, "<tr>{cells}</tr>");
         }
         self.body += "</tbody></table></div>\n";
     }
 
     /// Appends a table of names and values.
-    pub fn key_value_table(&mut self, rows: &[(&str, String)]) {
+    pub fn add_key_value_table(&mut self, rows: &[(&str, String)]) {
         self.body += "<table class=\"pairs\"><tbody>\n";
         for (name, value) in rows {
-            let _ = writeln!(self.body, "<tr>{}{}</tr>", element("th", name), element("td", value));
+            let _ =
+                writeln!(self.body, "<tr>{}{}</tr>", render_element("th", name), render_element("td", value));
         }
         self.body += "</tbody></table>\n";
     }
@@ -111,28 +116,28 @@ impl HtmlPage {
 }
 
 /// Renders an element with escaped text content. `tag` may include attributes.
-fn element(tag: &str, text: &str) -> String {
+fn render_element(tag: &str, text: &str) -> String {
     let name = tag.split(' ').next().unwrap_or(tag);
-    format!("<{tag}>{}</{name}>\n", escape(text))
+    format!("<{tag}>{}</{name}>\n", escape_html(text))
 }
 
 #[cfg(test)]
 mod tests {
     use super::{super::svg_line_chart::example, *};
 
-    fn page() -> String {
+    fn example_page() -> String {
         let mut page = HtmlPage::new("a & b", &["<busy>".to_owned()]);
-        page.headline("headline");
-        page.chart(&example());
-        page.table(&["batch"], [vec!["1".to_owned()]]);
-        page.key_value_table(&[("system", "Linux".to_owned())]);
-        page.collapsed("CSV", "1,2");
+        page.add_headline("headline");
+        page.add_chart(&example());
+        page.add_table(&["batch"], [vec!["1".to_owned()]]);
+        page.add_key_value_table(&[("system", "Linux".to_owned())]);
+        page.add_collapsed_text("CSV", "1,2");
         page.render()
     }
 
     #[test]
     fn page_is_well_formed_and_its_text_is_escaped() {
-        let page = page();
+        let page = example_page();
         let tags = page.split('<').skip(1).map(|rest| rest.split('>').next().unwrap());
         let mut open = Vec::new();
         for tag in tags.filter(|tag| !tag.starts_with('!') && !tag.ends_with('/')) {
@@ -148,7 +153,7 @@ mod tests {
 
     #[test]
     fn page_is_self_contained() {
-        let page = page();
+        let page = example_page();
         for reference in ["http:", "https:", "//", "src=", "href=", "url(", "@import", "<script", "<link"] {
             assert!(!page.contains(reference), "{reference} in {page}");
         }
@@ -156,8 +161,8 @@ mod tests {
 
     #[test]
     fn themes_set_every_colour_of_a_chart() {
-        let page = page();
-        let svg = example().svg();
+        let page = example_page();
+        let svg = example().render_svg();
         let colours: Vec<_> =
             svg.split([' ', '/', '>']).filter(|attribute| attribute.contains("=\"#")).collect();
         assert!(!colours.is_empty());

@@ -17,7 +17,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use sequor_cli_common::exit_codes::{CliError, cannot};
+use sequor_cli_common::exit_codes::{CliError, cannot_error};
 
 /// File name of a report's page.
 pub const PAGE_FILE: &str = "index.html";
@@ -26,7 +26,7 @@ pub const PAGE_FILE: &str = "index.html";
 ///
 /// # Errors
 /// Fails if the directory cannot be created, or if the page cannot be written into it.
-pub fn prepare(dir: &Path) -> Result<(), CliError> {
+pub fn prepare_report_dir(dir: &Path) -> Result<(), CliError> {
     let path = dir.join(PAGE_FILE);
     let probe = || {
         fs::create_dir_all(dir)?;
@@ -36,21 +36,21 @@ pub fn prepare(dir: &Path) -> Result<(), CliError> {
             false => tempfile::tempfile_in(dir).map(drop),
         }
     };
-    probe().map_err(cannot(format_args!("write the report {}", path.display())))
+    probe().map_err(cannot_error(format_args!("write the report {}", path.display())))
 }
 
 /// Writes one file of a report into a prepared directory, and returns its path.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub fn write(dir: &Path, name: &str, contents: &str) -> Result<PathBuf, CliError> {
+pub fn write_report_file(dir: &Path, name: &str, contents: &str) -> Result<PathBuf, CliError> {
     let path = dir.join(name);
-    fs::write(&path, contents).map_err(cannot(format_args!("write the report {}", path.display())))?;
+    fs::write(&path, contents).map_err(cannot_error(format_args!("write the report {}", path.display())))?;
     Ok(path)
 }
 
 /// Escapes text for HTML and SVG.
-fn escape(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
@@ -61,13 +61,16 @@ mod tests {
     #[test]
     fn prepare_rejects_an_unwritable_location() {
         let dir = tempfile::tempdir().unwrap();
-        prepare(&dir.path().join("new/deep")).unwrap();
+        prepare_report_dir(&dir.path().join("new/deep")).unwrap();
         assert_eq!(fs::read_dir(dir.path().join("new/deep")).unwrap().count(), 0, "nothing is left behind");
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
-        let error = prepare(&file).unwrap_err().to_string();
+        let error = prepare_report_dir(&file).unwrap_err().to_string();
         assert!(error.contains("cannot write the report") && error.contains("file/index.html"), "{error}");
         fs::create_dir_all(dir.path().join("taken").join(PAGE_FILE)).unwrap();
-        assert!(prepare(&dir.path().join("taken")).is_err(), "a directory has the report's file name");
+        assert!(
+            prepare_report_dir(&dir.path().join("taken")).is_err(),
+            "a directory has the report's file name"
+        );
     }
 }

@@ -16,7 +16,7 @@ use std::ops::Range;
 
 use plotters::{coord::Shift, element::DashedPathElement, prelude::*};
 
-use super::escape;
+use super::escape_html;
 
 /// Width of a chart in pixels. All other lengths in this file are in pixels, too.
 const WIDTH: i32 = 800;
@@ -106,7 +106,7 @@ pub struct DataSeries {
     /// The x and y values. A point whose y value is not positive is left out.
     pub points: Vec<(f64, f64)>,
     /// The index of the line's colour.
-    pub colour: usize,
+    pub colour_index: usize,
     /// Whether the line is thin and dashed, as for a limit.
     pub is_dashed: bool,
 }
@@ -163,7 +163,7 @@ impl XAxis {
 
 /// Returns the range of decimal exponents that covers all positive values, and the tick values in that range: the
 /// powers of ten, and also their multiples by 2 and 5 if the range is small.
-fn log_axis(values: impl Iterator<Item = f64>) -> (Range<f64>, Vec<f64>) {
+fn log_scale_range_and_ticks(values: impl Iterator<Item = f64>) -> (Range<f64>, Vec<f64>) {
     let exponents = values.filter(|value| *value > 0.0).map(f64::log10);
     let extremes = exponents.map(|it| (it, it)).reduce(|(min, max), (it, _)| (min.min(it), max.max(it)));
     let (min, max) = extremes.unwrap_or((0.0, 1.0));
@@ -182,15 +182,15 @@ fn text_width(text: &str) -> i32 {
 
 impl Chart {
     /// Renders the chart as a self-contained SVG document, 800 pixels wide.
-    pub fn svg(&self) -> String {
+    pub fn render_svg(&self) -> String {
         let mut svg = String::new();
         self.draw(&mut svg).expect("drawing into a string cannot fail");
-        svg.replacen("<svg ", &format!(r#"<svg role="img" aria-label="{}" "#, escape(&self.title)), 1)
+        svg.replacen("<svg ", &format!(r#"<svg role="img" aria-label="{}" "#, escape_html(&self.title)), 1)
     }
 
     /// Renders the chart as an element of an HTML page, which needs no namespace.
-    pub(super) fn inline_svg(&self) -> String {
-        self.svg().replacen(r#" xmlns="http://www.w3.org/2000/svg""#, "", 1)
+    pub(super) fn render_inline_svg(&self) -> String {
+        self.render_svg().replacen(r#" xmlns="http://www.w3.org/2000/svg""#, "", 1)
     }
 
     fn draw(&self, svg: &mut String) -> DrawResult {
@@ -230,7 +230,8 @@ impl Chart {
     fn draw_plot(&self, root: &Area<'_>, top: i32) -> DrawResult {
         let x_axis = &self.x_axis;
         let x_ticks = x_axis.ticks.iter().map(|(tick, _)| x_axis.coordinate(*tick)).collect();
-        let (exponents, y_ticks) = log_axis(self.lines.iter().flat_map(|line| &line.points).map(|(_, y)| *y));
+        let (exponents, y_ticks) =
+            log_scale_range_and_ticks(self.lines.iter().flat_map(|line| &line.points).map(|(_, y)| *y));
         let y_range = 10_f64.powf(exponents.start)..10_f64.powf(exponents.end);
         let area = root
             .clone()
@@ -280,7 +281,7 @@ impl Chart {
 impl DataSeries {
     /// Draws a line through `pixels` in the style of this series.
     fn draw(&self, root: &Area<'_>, pixels: &[(i32, i32)]) -> DrawResult {
-        let colour = LINE_COLOURS[self.colour % LINE_COLOURS.len()].light();
+        let colour = LINE_COLOURS[self.colour_index % LINE_COLOURS.len()].light();
         // A single point has no line, so it always needs a dot.
         if self.is_dashed && pixels.len() > 1 {
             return root.draw(&DashedPathElement::new(pixels.to_vec(), 7, 5, colour.stroke_width(2)));
@@ -298,7 +299,7 @@ pub(super) fn example() -> Chart {
     let ticks = [1.0, 100.0, 101.0, 1000.0].map(|tick| (tick, tick.to_string())).to_vec();
     let line = |name: &str, factor: f64, is_dashed| {
         let points = ticks.iter().map(|(x, _)| (*x, x * factor)).collect();
-        DataSeries { name: name.to_owned(), points, colour: 0, is_dashed }
+        DataSeries { name: name.to_owned(), points, colour_index: 0, is_dashed }
     };
     Chart {
         warnings: vec!["busy".to_owned()],
@@ -316,7 +317,7 @@ mod tests {
     use super::*;
 
     /// Returns the position and the content of each text element.
-    fn texts(svg: &str) -> Vec<(i32, i32, &str)> {
+    fn text_elements(svg: &str) -> Vec<(i32, i32, &str)> {
         svg.split("<text ")
             .skip(1)
             .map(|element| {
@@ -328,12 +329,12 @@ mod tests {
 
     #[test]
     fn all_text_is_outside_the_plot_area() {
-        let svg = example().svg();
+        let svg = example().render_svg();
         let y_axis = svg.split("points=\"").nth(1).unwrap();
         let coordinate = |at| y_axis.split([',', ' ']).nth(at).unwrap().parse::<i32>().unwrap();
         let plot_y = coordinate(1)..coordinate(3);
         assert!(plot_y.len() > 300, "{y_axis}");
-        let texts = texts(&svg);
+        let texts = text_elements(&svg);
         assert!(texts.iter().any(|(_, _, text)| *text == "limit"), "the legend names the limit: {texts:?}");
         for (x, y, text) in texts {
             assert!(
@@ -345,24 +346,24 @@ mod tests {
 
     #[test]
     fn warning_is_the_topmost_text() {
-        let svg = example().svg();
-        let topmost = texts(&svg).into_iter().min_by_key(|(_, y, _)| *y).unwrap();
+        let svg = example().render_svg();
+        let topmost = text_elements(&svg).into_iter().min_by_key(|(_, y, _)| *y).unwrap();
         assert_eq!(topmost.2, "Warning: busy");
     }
 
     #[test]
     fn overlapping_tick_label_is_left_out() {
-        let svg = example().svg();
+        let svg = example().render_svg();
         assert!(svg.contains("\n1000\n") && !svg.contains("\n101\n"), "{svg}");
     }
 
     #[test]
     fn logarithmic_axis_has_ticks_at_decades() {
-        let (exponents, ticks) = log_axis([0.0, 30.0, 40_000.0].into_iter());
+        let (exponents, ticks) = log_scale_range_and_ticks([0.0, 30.0, 40_000.0].into_iter());
         assert_eq!(ticks, [100.0, 1000.0, 10_000.0]);
         assert!(exponents.contains(&30_f64.log10()) && exponents.contains(&40_000_f64.log10()));
-        assert_eq!(log_axis([100.0, 600.0].into_iter()).1, [100.0, 200.0, 500.0]);
-        assert!(!log_axis(std::iter::empty()).0.is_empty(), "nothing was measured");
+        assert_eq!(log_scale_range_and_ticks([100.0, 600.0].into_iter()).1, [100.0, 200.0, 500.0]);
+        assert!(!log_scale_range_and_ticks(std::iter::empty()).0.is_empty(), "nothing was measured");
         assert_eq!([200.0, 20_000.0, 1.5e6].map(format_axis_count), ["200", "20 k", "1.5 M"]);
     }
 

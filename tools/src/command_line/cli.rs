@@ -145,7 +145,7 @@ sequor --help       list all commands
 
 /// Parses the command line of `sequor`, with grouped help and hints for usage errors.
 pub(crate) fn parse() -> Result<Cli, ExitCode> {
-    arg_parsing::read_with(with_help_sections, usage)
+    arg_parsing::parse_args_with_hooks(with_help_sections, render_usage)
 }
 
 /// Words that users of other systems try as commands, each with the tip that replaces clap's suggestion. Clap suggests
@@ -166,18 +166,18 @@ const FOREIGN_COMMANDS: [(&[&str], &str); 6] = [
 ];
 
 /// The text for a usage error, or for `sequor` without arguments.
-fn usage(error: &mut clap::Error) -> String {
+fn render_usage(error: &mut clap::Error) -> String {
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand && env::args_os().len() == 1 {
         return GETTING_STARTED.to_owned();
     }
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand).cloned() else {
-        return arg_parsing::render(error);
+        return arg_parsing::render_usage_error(error);
     };
     if let Some((_, tip)) = FOREIGN_COMMANDS.iter().find(|(names, _)| names.contains(&name.as_str())) {
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
-    arg_parsing::render(error) + &suggest_subcommands(&name)
+    arg_parsing::render_usage_error(error) + &suggest_subcommands(&name)
 }
 
 /// Suggests nested subcommands with this name. For example, etcd users try `sequor get` for `sequor kv get`.

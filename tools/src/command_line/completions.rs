@@ -27,10 +27,10 @@ enum Shell {
 }
 
 pub(crate) fn run(args: &CompletionsArgs, mut program: Command) -> Result<(), CliError> {
-    buffered_stdout::print(&script(args.shell, &mut program))
+    buffered_stdout::print(&completion_script(args.shell, &mut program))
 }
 
-fn script(shell: Shell, program: &mut Command) -> String {
+fn completion_script(shell: Shell, program: &mut Command) -> String {
     let shell = match shell {
         Shell::Bash => aot::Shell::Bash,
         Shell::Zsh => aot::Shell::Zsh,
@@ -52,7 +52,7 @@ mod tests {
     #[test]
     fn script_for_each_shell_contains_every_command() {
         for shell in Shell::value_variants() {
-            let script = script(*shell, &mut Cli::command());
+            let script = completion_script(*shell, &mut Cli::command());
             for command in Cli::command().get_subcommands() {
                 assert!(
                     script.contains(command.get_name()),

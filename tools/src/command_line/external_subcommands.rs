@@ -16,7 +16,7 @@ pub(crate) struct ExternalSubcommand {
     /// File name of the binary.
     pub(crate) program: &'static str,
     /// Source directory of its crate, for the installation hint.
-    pub(crate) source: &'static str,
+    pub(crate) source_dir: &'static str,
     /// Describes what the program does, for the error message if it cannot be started.
     pub(crate) purpose: &'static str,
 }
@@ -30,7 +30,7 @@ pub(crate) struct ExternalSubcommandArgs {
 
 impl ExternalSubcommand {
     /// Returns the program's path if it is installed in the same directory as this binary.
-    pub(crate) fn sibling_path(&self) -> Option<PathBuf> {
+    pub(crate) fn path_beside_current_exe(&self) -> Option<PathBuf> {
         env::current_exe().ok().map(|own| own.with_file_name(self.program)).filter(|path| path.exists())
     }
 
@@ -38,7 +38,7 @@ impl ExternalSubcommand {
     pub(crate) fn install_hint(&self) -> String {
         format!(
             "install it in the same directory as sequor with `cargo install --locked --path {}`",
-            self.source
+            self.source_dir
         )
     }
 
@@ -52,11 +52,12 @@ impl ExternalSubcommand {
         global: &GlobalArgs,
     ) -> Result<(), CliError> {
         let Self { program, purpose, .. } = self;
-        let mut command = Command::new(self.sibling_path().unwrap_or_else(|| PathBuf::from(program)));
+        let mut command =
+            Command::new(self.path_beside_current_exe().unwrap_or_else(|| PathBuf::from(program)));
         command.args(args);
         // Forward the global flags that were given before the subcommand.
         if let Some(context) =
-            context_file::find(global).ok().and_then(|found| std::path::absolute(found).ok())
+            context_file::find_context_file(global).ok().and_then(|found| std::path::absolute(found).ok())
         {
             command.env("SEQUOR_CONTEXT", context);
         }

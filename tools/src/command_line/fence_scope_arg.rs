@@ -6,7 +6,7 @@ use sequor_client::protocol::FenceScope;
 ///
 /// # Errors
 /// Returns a message for the user if `text` is empty.
-pub(crate) fn scope(text: &str) -> Result<FenceScope, String> {
+pub(crate) fn parse_scope(text: &str) -> Result<FenceScope, String> {
     let prefix = |prefix: &str| FenceScope::Prefix(prefix.to_owned().into());
     if text.is_empty() {
         return Err("the scope is empty. Is a shell variable unset? Use `keys:` for all keys".to_owned());
@@ -37,9 +37,9 @@ mod tests {
     #[test]
     fn scope_round_trips_through_its_text_form() {
         for text in ["log", "producer:import/1", "topic:orders", "keys:log", "keys:producer:x", "keys:"] {
-            assert_eq!(format_scope(&scope(text).unwrap()), text);
+            assert_eq!(format_scope(&parse_scope(text).unwrap()), text);
         }
-        assert_eq!(scope("deploy/"), scope("keys:deploy/"));
-        assert!(scope("").unwrap_err().contains("variable"));
+        assert_eq!(parse_scope("deploy/"), parse_scope("keys:deploy/"));
+        assert!(parse_scope("").unwrap_err().contains("variable"));
     }
 }

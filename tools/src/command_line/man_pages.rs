@@ -15,7 +15,7 @@ use clap_mangen::{
 };
 use sequor_cli_common::{
     exit_codes::{CliError, ErrorContext as _},
-    terminal::{buffered_stdout, humanize::plain_count, sanitize::sanitize_path, shell_quoting},
+    terminal::{buffered_stdout, humanize::format_plain_count, sanitize::sanitize_path, shell_quoting},
 };
 
 /// Manual section 1: commands that users run.
@@ -33,18 +33,20 @@ pub(crate) struct ManArgs {
 }
 
 pub(crate) fn run(program: Command, args: &ManArgs) -> Result<(), CliError> {
-    let pages = pages(program);
+    let pages = render_pages(program);
     let Some(directory) = &args.directory else {
         let (_, main) = pages.first().expect("the top-level command has a page");
         return buffered_stdout::print(main);
     };
-    write(directory, &pages)?;
-    let (count, word) =
-        (plain_count(pages.len() as u64, "page"), shell_quoting::quote(&directory.join("sequor.1")));
+    write_pages(directory, &pages)?;
+    let (count, word) = (
+        format_plain_count(pages.len() as u64, "page"),
+        shell_quoting::quote_path(&directory.join("sequor.1")),
+    );
     buffered_stdout::print_best_effort(&format!("{count}; to read the main one: man -l {word}\n"))
 }
 
-fn write(directory: &Path, pages: &[(String, String)]) -> Result<(), CliError> {
+fn write_pages(directory: &Path, pages: &[(String, String)]) -> Result<(), CliError> {
     let cannot = |path: &Path| format!("cannot write {}", sanitize_path(path));
     fs::create_dir_all(directory).context(|| cannot(directory))?;
     for (name, page) in pages {
@@ -55,7 +57,7 @@ fn write(directory: &Path, pages: &[(String, String)]) -> Result<(), CliError> {
 }
 
 /// Returns the file name and the text of every page, starting with the main page.
-fn pages(program: Command) -> Vec<(String, String)> {
+fn render_pages(program: Command) -> Vec<(String, String)> {
     let mut command = program.disable_help_subcommand(true);
     command.build();
     let mut pages = Vec::new();
@@ -82,12 +84,12 @@ fn render(command: &Command, page: &Man) -> io::Result<String> {
     if command.has_subcommands() {
         page.render_subcommands_section(&mut out)?;
     }
-    after_help(command).to_writer(&mut out)?;
+    after_help_to_roff(command).to_writer(&mut out)?;
     Ok(String::from_utf8(out).expect("clap_mangen generates UTF-8"))
 }
 
 /// Converts the text after the flags in a command's help to roff sections.
-fn after_help(command: &Command) -> Roff {
+fn after_help_to_roff(command: &Command) -> Roff {
     let mut roff = Roff::new();
     let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     let mut in_notes = false;
@@ -126,7 +128,7 @@ mod tests {
 
     #[test]
     fn every_command_has_a_page_with_its_flags_and_examples() {
-        let pages = pages(Cli::command());
+        let pages = render_pages(Cli::command());
         let page = |name: &str| {
             let found = pages.iter().find(|(found, _)| found == name);
             &found.unwrap_or_else(|| panic!("there is no page {name}")).1

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use sequor_cli_common::global_flags::duration;
+use sequor_cli_common::global_flags::parse_duration;
 use sequor_client::{CallError, Client, protocol::Offset};
 
 /// A point in time given on the command line.
@@ -22,7 +22,7 @@ pub(crate) enum TimeArg {
 pub(crate) fn parse_time_arg(text: &str) -> Result<TimeArg, String> {
     // The zone is required: without it, the time could be local to this machine or to the brokers.
     let at = text.parse().map(TimeArg::At);
-    at.or_else(|_| duration(text).map(TimeArg::Ago)).map_err(|_| {
+    at.or_else(|_| parse_duration(text).map(TimeArg::Ago)).map_err(|_| {
         "expected a duration ago such as 10m, or a timestamp with a time zone such as 2026-12-20T12:00:00Z"
             .to_owned()
     })
@@ -30,7 +30,7 @@ pub(crate) fn parse_time_arg(text: &str) -> Result<TimeArg, String> {
 
 impl TimeArg {
     /// Returns the time in milliseconds since the Unix epoch, given the current time `now_ms`.
-    pub(crate) fn time_ms(self, now_ms: i64) -> i64 {
+    pub(crate) fn to_unix_ms(self, now_ms: i64) -> i64 {
         match self {
             Self::Ago(time) => now_ms.saturating_sub(i64::try_from(time.as_millis()).unwrap_or(i64::MAX)),
             Self::At(at) => at.as_millisecond(),
@@ -41,8 +41,12 @@ impl TimeArg {
     ///
     /// # Errors
     /// Fails if reading the cluster's time or [`Client::offset_at`] fails.
-    pub(crate) async fn offset(self, client: &Client, topic: Option<&str>) -> Result<Offset, CallError> {
-        client.offset_at_in(topic, self.time_ms(client.time_ms().await?)).await
+    pub(crate) async fn resolve_offset(
+        self,
+        client: &Client,
+        topic: Option<&str>,
+    ) -> Result<Offset, CallError> {
+        client.offset_at_in(topic, self.to_unix_ms(client.time_ms().await?)).await
     }
 }
 
@@ -53,7 +57,7 @@ mod tests {
     #[test]
     fn parses_relative_times_and_timestamps_with_a_zone() {
         let now_ms = 1_800_000_000_000;
-        let time_ms = |text| parse_time_arg(text).map(|moment| moment.time_ms(now_ms));
+        let time_ms = |text| parse_time_arg(text).map(|moment| moment.to_unix_ms(now_ms));
         for (text, expected) in [
             ("10m", now_ms - 600_000),
             ("1h 30m", now_ms - 5_400_000),

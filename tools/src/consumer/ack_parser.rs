@@ -51,9 +51,9 @@ pub(super) struct AckedRange {
     pub(super) last: Offset,
     pub(super) results: Vec<Record>,
     /// The new state, if the command set one.
-    pub(super) state: Option<Bytes>,
+    pub(super) new_state: Option<Bytes>,
     /// Length of the acknowledgement line in bytes.
-    bytes: usize,
+    ack_line_bytes: usize,
 }
 
 impl AckedRange {
@@ -61,17 +61,17 @@ impl AckedRange {
     pub(super) fn extend(&mut self, next: Self) {
         self.last = next.last;
         self.results.extend(next.results);
-        self.state = next.state.or(self.state.take());
-        self.bytes += next.bytes;
+        self.new_state = next.new_state.or(self.new_state.take());
+        self.ack_line_bytes += next.ack_line_bytes;
     }
 }
 
 /// Returns how many of the leading acknowledgements fit into one transaction. Returns at least 1, so an oversized
 /// acknowledgement gets its own transaction.
-pub(super) fn txn_batch_len(all: &[AckedRange]) -> usize {
+pub(super) fn count_acks_fitting_txn(all: &[AckedRange]) -> usize {
     let (mut bytes, mut records) = (0, 0);
     let mut fits = |done: &&AckedRange| {
-        (bytes, records) = (bytes + done.bytes, records + done.results.len());
+        (bytes, records) = (bytes + done.ack_line_bytes, records + done.results.len());
         bytes <= TXN_BYTES_MAX && records <= TXN_RECORDS_MAX
     };
     all.iter().take_while(|done| fits(done)).count().max(1)
@@ -107,7 +107,7 @@ impl AckTracker {
         self.last_acked = Some(ack);
         let results = results.into_iter().map(|given| given.record).collect();
         let state = state.map(|state| Bytes::from(state.get().to_owned()));
-        Ok(AckedRange { first, last: ack, results, state, bytes: line.len() })
+        Ok(AckedRange { first, last: ack, results, new_state: state, ack_line_bytes: line.len() })
     }
 }
 
@@ -115,18 +115,18 @@ impl AckTracker {
 pub(super) struct AckReader {
     stdout: BufReader<ChildStdout>,
     /// The incomplete line read so far.
-    line: Vec<u8>,
+    partial_line: Vec<u8>,
 }
 
 impl AckReader {
     pub(super) fn new(stdout: ChildStdout) -> Self {
-        Self { stdout: BufReader::new(stdout), line: Vec::new() }
+        Self { stdout: BufReader::new(stdout), partial_line: Vec::new() }
     }
 
     /// Returns the next line, or `None` at the end of the output. Cancel safe.
-    pub(super) async fn next(&mut self) -> Option<Vec<u8>> {
-        let read = self.stdout.read_until(b'\n', &mut self.line).await;
-        let line = std::mem::take(&mut self.line);
+    pub(super) async fn next_line(&mut self) -> Option<Vec<u8>> {
+        let read = self.stdout.read_until(b'\n', &mut self.partial_line).await;
+        let line = std::mem::take(&mut self.partial_line);
         (read.is_ok() && !line.is_empty()).then_some(line)
     }
 
@@ -147,7 +147,7 @@ impl AckReader {
             if all.len() >= LINES_MAX {
                 return (all, Ok(()));
             }
-            match timeout(Duration::ZERO, self.next()).await {
+            match timeout(Duration::ZERO, self.next_line()).await {
                 Ok(Some(next)) => line = next,
                 _ => return (all, Ok(())),
             }
@@ -173,7 +173,7 @@ mod tests {
         let done = tracker([5, 7, 9]).acknowledge(line).unwrap();
         assert_eq!((done.first, done.last, done.results.len()), (Offset(5), Offset(7), 2));
         assert_eq!(done.results[1].key.as_deref(), Some(&b"k"[..]));
-        assert_eq!(done.state, None);
+        assert_eq!(done.new_state, None);
         assert!(matches!(tracker([7]).acknowledge(br#"{"acked":7}"#), Err(CommandError::InvalidAck { .. })));
     }
 
@@ -182,7 +182,7 @@ mod tests {
         for state in ["null", "123456789012345678901234567890", r#"{"b":1.10,"a":[]}"#] {
             let line = format!(r#"{{"ack":7,"state":{state}}}"#);
             assert_eq!(
-                tracker([7]).acknowledge(line.as_bytes()).unwrap().state.as_deref(),
+                tracker([7]).acknowledge(line.as_bytes()).unwrap().new_state.as_deref(),
                 Some(state.as_bytes())
             );
         }

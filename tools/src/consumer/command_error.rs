@@ -69,12 +69,12 @@ pub(super) enum CommandError {
 const EXTERNAL_SIGNALS: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::KILL, Signal::TERM];
 
 /// Returns the signal number that a shell-style exit code (128 + signal) stands for.
-fn signal(code: u8) -> Option<i32> {
+fn terminating_signal(code: u8) -> Option<i32> {
     signal_from_exit_code(code).map(Into::into)
 }
 
 fn describe_exit(code: u8) -> String {
-    let Some(number) = signal(code) else { return format!("exited with code {code}") };
+    let Some(number) = terminating_signal(code) else { return format!("exited with code {code}") };
     let name = match Signal::from_named_raw(number) {
         Some(Signal::HUP) => " (SIGHUP)",
         Some(Signal::INT) => " (SIGINT)",
@@ -91,7 +91,8 @@ impl CommandError {
     /// Returns whether the command was killed externally, in which case no record is at fault.
     pub(super) fn is_external_kill(&self) -> bool {
         let Self::Exited(code) = self else { return false };
-        signal(*code).is_some_and(|number| EXTERNAL_SIGNALS.iter().any(|signal| signal.as_raw() == number))
+        terminating_signal(*code)
+            .is_some_and(|number| EXTERNAL_SIGNALS.iter().any(|signal| signal.as_raw() == number))
     }
 
     /// Returns whether another attempt would fail in the same way, regardless of the record.
@@ -111,13 +112,13 @@ impl CommandError {
     }
 
     /// Returns the exit code of the command, if it failed with one.
-    pub(super) fn code(&self) -> Option<u8> {
+    pub(super) fn exit_code(&self) -> Option<u8> {
         if let Self::Exited(code) = self { Some(*code) } else { None }
     }
 
     /// Returns a message with the group's position and, if the record can be at fault, how to continue without it.
     pub(super) fn recovery_hint(&self, group: &str, position: Offset, record: Option<Offset>) -> String {
-        let (display_name, quoted) = (sanitize(group), shell_quoting::quote(group.as_ref()));
+        let (display_name, quoted) = (sanitize(group), shell_quoting::quote_path(group.as_ref()));
         let prefix = format!("Group {display_name} is at offset {position}");
         match (self, record.filter(|record| *record >= position)) {
             (Self::DuplicateAck { offset, .. }, _) => {

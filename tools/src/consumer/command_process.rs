@@ -4,7 +4,7 @@ use std::{ffi::OsString, future::pending, io, process::Stdio, time::Duration};
 
 use bytes::{Buf as _, BytesMut};
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode, cannot},
+    exit_codes::{CliError, CliExitCode, cannot_error},
     record_json::RecordJson,
 };
 use sequor_client::{Consumer, ConsumerError, TailRecord, protocol::Offset};
@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::{
-    ack_parser::{AckReader, AckTracker, AckedRange, txn_batch_len},
+    ack_parser::{AckReader, AckTracker, AckedRange, count_acks_fitting_txn},
     command_error::CommandError,
     options::{ConsumeOptions, DeliveryMode, consumer_failure},
 };
@@ -61,29 +61,34 @@ pub(super) enum AttemptOutcome {
 pub(super) struct AttemptFailure {
     pub(super) error: CommandError,
     /// The last line of the command's stderr, if it was captured.
-    pub(super) last_line: Option<String>,
+    pub(super) last_stderr_line: Option<String>,
     /// The first unacknowledged record, if there is one.
-    pub(super) record: Option<Offset>,
+    pub(super) first_unacked: Option<Offset>,
     /// Whether `record` was the only unacknowledged record.
-    pub(super) is_only_record: bool,
+    pub(super) is_single_unacked_record: bool,
 }
 
 impl AttemptFailure {
     fn new(fault: CommandError, tracker: &AckTracker) -> Self {
-        let record = tracker.unacked.front().copied();
-        Self { error: fault, last_line: None, record, is_only_record: tracker.unacked.len() == 1 }
+        let first_unacked = tracker.unacked.front().copied();
+        Self {
+            error: fault,
+            last_stderr_line: None,
+            first_unacked,
+            is_single_unacked_record: tracker.unacked.len() == 1,
+        }
     }
 }
 
 /// Commits the acknowledgements, batching as many into each transaction as fit.
-async fn commit(
+async fn commit_acks(
     consumer: &mut Consumer,
     mut all: &[AckedRange],
 ) -> Result<Result<(), AttemptFailure>, ConsumerError> {
     let mut batch_max = usize::MAX;
     while !all.is_empty() {
-        let (now, later) = all.split_at(txn_batch_len(all).min(batch_max));
-        if let Some(state) = now.iter().rev().find_map(|done| done.state.clone()) {
+        let (now, later) = all.split_at(count_acks_fitting_txn(all).min(batch_max));
+        if let Some(state) = now.iter().rev().find_map(|done| done.new_state.clone()) {
             consumer.set_state(state);
         }
         let commits = now.iter().map(|done| (done.first..=done.last, done.results.iter().cloned()));
@@ -97,9 +102,9 @@ async fn commit(
                 let fault = CommandError::InvalidResults { offset: last, source };
                 return Ok(Err(AttemptFailure {
                     error: fault,
-                    last_line: None,
-                    record: Some(first),
-                    is_only_record: first == last,
+                    last_stderr_line: None,
+                    first_unacked: Some(first),
+                    is_single_unacked_record: first == last,
                 }));
             }
             Err(error) => return Err(error),
@@ -109,11 +114,11 @@ async fn commit(
 }
 
 /// Returns the first input line for the command of a group that stores state.
-fn first_line(consumer: &Consumer, initial: &str) -> Result<String, CliError> {
+fn state_input_line(consumer: &Consumer, initial: &str) -> Result<String, CliError> {
     let Some(state) = consumer.state() else { return Ok(format!("{{\"state\":{initial}}}\n")) };
     let state: &RawValue = serde_json::from_slice(state).map_err(|error| {
         CliExitCode::Error
-            .because("cannot pass the group's stored state to the command: the state is not JSON, so another program \
+            .with_message("cannot pass the group's stored state to the command: the state is not JSON, so another program \
              must have written it")
             .caused_by(&error)
     })?;
@@ -122,20 +127,22 @@ fn first_line(consumer: &Consumer, initial: &str) -> Result<String, CliError> {
 
 /// Starts the command, sends it its input, and commits its acknowledgements. If this returns `Ok`, the command has
 /// exited.
-pub(super) async fn attempt(
+pub(super) async fn run_attempt(
     consumer: &mut Consumer,
     (options, input): (&ConsumeOptions, AttemptInput),
     (command, supervisor): (&[OsString], &Supervisor),
 ) -> Result<AttemptOutcome, CliError> {
-    let first = options.initial_state.as_ref().map(|initial| first_line(consumer, initial)).transpose()?;
+    let first =
+        options.initial_state.as_ref().map(|initial| state_input_line(consumer, initial)).transpose()?;
     let (is_retried, left, records) = match input {
         AttemptInput::Next(count) => (false, count, Vec::new()),
         AttemptInput::Retried(records) => (true, 0, records),
     };
     let pipe = pipe().and_then(|(stdin, other_end)| Ok((stdin, other_end.into_blocking_fd()?)));
-    let ((stdin, other_end), mut slot) = (pipe.map_err(cannot("create a pipe"))?, supervisor.reserve_slot()?);
+    let ((stdin, other_end), mut slot) =
+        (pipe.map_err(cannot_error("create a pipe"))?, supervisor.reserve_slot()?);
     let command = SupervisedCommand::new(command)
-        .leave_running(options.leave_running)
+        .leave_descendants_running(options.leaves_descendants_running)
         .env("SEQUOR_CLUSTER_ID", &options.cluster_id)
         .stdin(other_end)
         .stdout(Stdio::piped());
@@ -147,32 +154,34 @@ pub(super) async fn attempt(
         supervisor,
         slot,
         stdin: Some(stdin),
-        unwritten: first.unwrap_or_default().as_bytes().into(),
+        unwritten_input: first.unwrap_or_default().as_bytes().into(),
         ack_reader: outputs.stdout.take().map(AckReader::new),
         tracker: AckTracker { is_state_enabled: options.initial_state.is_some(), ..AckTracker::default() },
         partial_ack: None,
         is_inside_transaction: false,
         records_remaining: left,
-        is_at_end: false,
-        prefetch: options.prefetch.records,
+        has_no_more_records: false,
+        prefetch_limit: options.prefetch.max_unacked_records,
         last_progress_at: now,
         next_poll_at: (!is_retried).then_some(now + POLL_INTERVAL),
         last_busy_at: now,
     };
-    let last_line = supervisor::OutputForwarder::start(outputs);
+    let last_stderr_line = supervisor::OutputForwarder::start(outputs);
     for record in &records {
         attempt.send_record(record).await?;
     }
     let ended = attempt.run().await?;
     attempt.slot.kill();
     attempt.slot.wait().await?;
-    let last_line = Some(last_line.last_line().await).filter(|line| !line.is_empty());
+    let last_stderr_line = Some(last_stderr_line.last_line().await).filter(|line| !line.is_empty());
     match ended {
         // The member was asked to stop, so no record is at fault and nothing is retried.
         AttemptOutcome::Failed(failed) if attempt.is_interrupted() => {
-            Err(failed.error.code().map_or_else(|| supervisor.failure(), CliError::Code))
+            Err(failed.error.exit_code().map_or_else(|| supervisor.stop_error(), CliError::Code))
         }
-        AttemptOutcome::Failed(failed) => Ok(AttemptOutcome::Failed(AttemptFailure { last_line, ..failed })),
+        AttemptOutcome::Failed(failed) => {
+            Ok(AttemptOutcome::Failed(AttemptFailure { last_stderr_line, ..failed }))
+        }
         ended => Ok(ended),
     }
 }
@@ -196,7 +205,7 @@ struct CommandAttempt<'a> {
     slot: CommandSlot,
     /// The command's stdin. `None` once it has been closed.
     stdin: Option<Sender>,
-    unwritten: BytesMut,
+    unwritten_input: BytesMut,
     ack_reader: Option<AckReader>,
     tracker: AckTracker,
     /// The acknowledgements that wait for the one that covers the end of their transaction.
@@ -206,8 +215,8 @@ struct CommandAttempt<'a> {
     is_inside_transaction: bool,
     /// Number of records that remain to be sent to the command.
     records_remaining: usize,
-    is_at_end: bool,
-    prefetch: usize,
+    has_no_more_records: bool,
+    prefetch_limit: usize,
     /// When the command last acknowledged a record, or received one while it had none pending.
     last_progress_at: Instant,
     next_poll_at: Option<Instant>,
@@ -217,7 +226,7 @@ struct CommandAttempt<'a> {
 }
 
 /// Awaits the future if there is one; otherwise never completes.
-async fn or_pending<T>(wait: Option<impl Future<Output = T>>) -> T {
+async fn await_or_pending<T>(wait: Option<impl Future<Output = T>>) -> T {
     match wait {
         Some(wait) => wait.await,
         None => pending().await,
@@ -234,20 +243,20 @@ impl CommandAttempt<'_> {
                     }
                 }
                 AttemptEvent::Line(None) => self.ack_reader = None,
-                AttemptEvent::Written(Ok(written)) => self.unwritten.advance(written),
+                AttemptEvent::Written(Ok(written)) => self.unwritten_input.advance(written),
                 AttemptEvent::Written(Err(_closed)) => self.stdin = None,
                 AttemptEvent::Ended(end) => return self.handle_exit(end).await,
                 AttemptEvent::AckTimeout => {
-                    return Ok(
-                        self.failed(CommandError::AckTimeout(self.options.ack_timeout.unwrap_or_default()))
-                    );
+                    return Ok(self.failure_outcome(CommandError::AckTimeout(
+                        self.options.ack_timeout.unwrap_or_default(),
+                    )));
                 }
-                AttemptEvent::Poll => self.poll_group().await?,
+                AttemptEvent::Poll => self.check_group_not_moved().await?,
                 AttemptEvent::Record(Ok(Some(record))) => {
                     self.records_remaining = self.records_remaining.saturating_sub(1);
                     self.send_record(&record).await?;
                 }
-                AttemptEvent::Record(Ok(None)) => self.is_at_end = true,
+                AttemptEvent::Record(Ok(None)) => self.has_no_more_records = true,
                 AttemptEvent::Record(Err(ConsumerError::Superseded)) if self.consumer.is_revoked() => {
                     self.records_remaining = 0;
                 }
@@ -257,30 +266,30 @@ impl CommandAttempt<'_> {
     }
 
     async fn next_event(&mut self) -> AttemptEvent {
-        if self.is_input_complete() && self.unwritten.is_empty() {
+        if self.is_input_complete() && self.unwritten_input.is_empty() {
             // Close stdin, so that the command sees EOF and exits.
             self.stdin = None;
         }
         let has_capacity = !self.is_input_complete()
-            && (self.tracker.unacked.len() < self.prefetch || self.is_inside_transaction)
-            && self.unwritten.len() < UNWRITTEN_BYTES_MAX
+            && (self.tracker.unacked.len() < self.prefetch_limit || self.is_inside_transaction)
+            && self.unwritten_input.len() < UNWRITTEN_BYTES_MAX
             && self.stdin.is_some();
-        let stdin = self.stdin.as_mut().filter(|_| !self.unwritten.is_empty());
+        let stdin = self.stdin.as_mut().filter(|_| !self.unwritten_input.is_empty());
         let timeout = self.options.ack_timeout.filter(|_| !self.tracker.unacked.is_empty());
         let end = self.options.end_offset.unwrap_or(Offset(u64::MAX));
         tokio::select! {
             biased;
-            line = or_pending(self.ack_reader.as_mut().map(AckReader::next)) => AttemptEvent::Line(line),
-            written = or_pending(stdin.map(|stdin| stdin.write(&self.unwritten))) => AttemptEvent::Written(written),
+            line = await_or_pending(self.ack_reader.as_mut().map(AckReader::next_line)) => AttemptEvent::Line(line),
+            written = await_or_pending(stdin.map(|stdin| stdin.write(&self.unwritten_input))) => AttemptEvent::Written(written),
             end = self.slot.wait() => AttemptEvent::Ended(end),
-            () = or_pending(timeout.map(|timeout| sleep_until(self.last_progress_at + timeout))) => AttemptEvent::AckTimeout,
-            () = or_pending(self.next_poll_at.map(sleep_until)) => AttemptEvent::Poll,
+            () = await_or_pending(timeout.map(|timeout| sleep_until(self.last_progress_at + timeout))) => AttemptEvent::AckTimeout,
+            () = await_or_pending(self.next_poll_at.map(sleep_until)) => AttemptEvent::Poll,
             record = self.consumer.next_before(end), if has_capacity => AttemptEvent::Record(record),
         }
     }
 
     fn is_input_complete(&self) -> bool {
-        self.is_at_end || self.records_remaining == 0 && !self.is_inside_transaction
+        self.has_no_more_records || self.records_remaining == 0 && !self.is_inside_transaction
     }
 
     fn is_interrupted(&self) -> bool {
@@ -290,14 +299,14 @@ impl CommandAttempt<'_> {
         )
     }
 
-    fn failed(&self, fault: CommandError) -> AttemptOutcome {
+    fn failure_outcome(&self, fault: CommandError) -> AttemptOutcome {
         AttemptOutcome::Failed(AttemptFailure::new(fault, &self.tracker))
     }
 
     async fn send_record(&mut self, record: &TailRecord) -> Result<(), ConsumerError> {
-        self.unwritten
+        self.unwritten_input
             .extend(serde_json::to_vec(&RecordJson::new(record)).expect("serializing to JSON cannot fail"));
-        self.unwritten.extend(b"\n");
+        self.unwritten_input.extend(b"\n");
         self.is_inside_transaction = !self.consumer.can_commit_after(record.offset);
         match self.options.mode {
             DeliveryMode::ExactlyOnce => self.tracker.unacked.push_back(record.offset),
@@ -323,20 +332,20 @@ impl CommandAttempt<'_> {
             }
             done.extend(self.partial_ack.take_if(|ack| self.consumer.can_commit_after(ack.last)));
         }
-        let committed = commit(self.consumer, &done).await?;
+        let committed = commit_acks(self.consumer, &done).await?;
         self.last_progress_at = Instant::now();
         Ok(committed.and(all_read.map_err(|fault| AttemptFailure::new(fault, &self.tracker))))
     }
 
     /// Fails with `Superseded` if a seek has moved the group. Ends the command's input if its partition was revoked or
     /// a dead letter awaits a retry. Also commits the position past the records that the group skips.
-    async fn poll_group(&mut self) -> Result<(), ConsumerError> {
+    async fn check_group_not_moved(&mut self) -> Result<(), ConsumerError> {
         let (consumer, is_idle) = (&mut *self.consumer, self.tracker.unacked.is_empty());
-        let is_stalled = self.tracker.unacked.len() >= self.prefetch
+        let is_stalled = self.tracker.unacked.len() >= self.prefetch_limit
             && self.last_progress_at.elapsed() > PREFETCH_STALL_TIMEOUT;
         if is_stalled && !self.options.prefetch.is_fixed {
             // The command may be waiting for a larger batch before it acknowledges.
-            (self.prefetch, self.last_progress_at) = (self.prefetch * 2, Instant::now());
+            (self.prefetch_limit, self.last_progress_at) = (self.prefetch_limit * 2, Instant::now());
         }
         if self.stdin.is_some() || !is_idle || !consumer.is_revoked() {
             self.last_busy_at = Instant::now();
@@ -365,25 +374,25 @@ impl CommandAttempt<'_> {
         // The last acknowledgements may still be in the pipe.
         while let Some(lines) = &mut self.ack_reader
             && ack_result.is_ok()
-            && let Ok(Some(line)) = timeout(OUTPUT_DRAIN_TIMEOUT, lines.next()).await
+            && let Ok(Some(line)) = timeout(OUTPUT_DRAIN_TIMEOUT, lines.next_line()).await
         {
             ack_result = self.handle_acks(&line).await?;
         }
         let (is_idle, is_endless) = (self.tracker.unacked.is_empty(), self.options.end_offset.is_none());
-        let is_complete = self.is_input_complete() && self.unwritten.is_empty() && is_idle;
+        let is_complete = self.is_input_complete() && self.unwritten_input.is_empty() && is_idle;
         Ok(match (end?, ack_result) {
             (_, Err(failed)) => AttemptOutcome::Failed(failed),
             (CommandExit::Cancelled | CommandExit::TimedOut, _) => AttemptOutcome::InputProcessed,
-            (CommandExit::Code(0), _) if is_complete && self.is_at_end => AttemptOutcome::AtEnd,
+            (CommandExit::Code(0), _) if is_complete && self.has_no_more_records => AttemptOutcome::AtEnd,
             (CommandExit::Code(0), _) if is_complete && !self.is_interrupted() => {
                 AttemptOutcome::InputProcessed
             }
             (CommandExit::Code(0), _) if is_endless && self.is_interrupted() => AttemptOutcome::Stopped,
             (CommandExit::Code(0), _) if is_endless && !self.is_input_complete() && is_idle => {
-                self.failed(CommandError::UnexpectedExit)
+                self.failure_outcome(CommandError::UnexpectedExit)
             }
-            (CommandExit::Code(0), _) => self.failed(CommandError::Unprocessed),
-            (CommandExit::Code(code), _) => self.failed(CommandError::Exited(code)),
+            (CommandExit::Code(0), _) => self.failure_outcome(CommandError::Unprocessed),
+            (CommandExit::Code(code), _) => self.failure_outcome(CommandError::Exited(code)),
         })
     }
 }

@@ -2,11 +2,11 @@
 
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    global_flags::{OutputFormat, number},
+    global_flags::{OutputFormat, parse_number},
     record_json::RecordJson,
     terminal::{
         buffered_stdout::BufferedStdout,
-        cluster_wait_notice::notice,
+        cluster_wait_notice::print_wait_notice,
         humanize::{format_count, format_timestamp},
         sanitize::sanitize,
         table::{RowStyle, Table},
@@ -36,7 +36,7 @@ pub(super) struct DeadLettersArgs {
     /// Name of the group.
     group: String,
     /// Select only the records at these offsets.
-    #[arg(value_name = "OFFSET", value_parser = number)]
+    #[arg(value_name = "OFFSET", value_parser = parse_number)]
     offsets: Vec<u64>,
     /// Deliver the records to the group again.
     #[arg(long)]
@@ -67,13 +67,13 @@ pub(super) async fn run(client: &Client, args: DeadLettersArgs) -> Result<(), Cl
         let mut found = false;
         for ConsumerGroupState { name, .. } in &groups {
             found |= match drop {
-                true => client.delete_dead_letter(name, offset).await?,
-                false => client.retry_dead_letter(name, offset).await?,
+                true => client.dead_letters().delete(name, offset).await?,
+                false => client.dead_letters().retry(name, offset).await?,
             };
         }
         if !found {
             return Err(CliExitCode::Precondition
-                .because(format!("group {} has no dead letter at offset {offset}", sanitize(&group))));
+                .with_message(format!("group {} has no dead letter at offset {offset}", sanitize(&group))));
         }
     }
     if !offsets.is_empty() && (retry || drop) {
@@ -82,7 +82,7 @@ pub(super) async fn run(client: &Client, args: DeadLettersArgs) -> Result<(), Cl
     for ConsumerGroupState { name, .. } in &groups {
         let mut from = Offset(0);
         loop {
-            let page = client.dead_letters(name, from).await?;
+            let page = client.dead_letters().list(name, from).await?;
             let Some(last) = page.last() else { break };
             from = last.record.offset.plus(1);
             let is_wanted = |dead_letter: &&DeadLetter| {
@@ -92,7 +92,7 @@ pub(super) async fn run(client: &Client, args: DeadLettersArgs) -> Result<(), Cl
                 page.iter().filter(is_wanted)
             {
                 if retry {
-                    retried += u64::from(client.retry_dead_letter(name, record.offset).await?);
+                    retried += u64::from(client.dead_letters().retry(name, record.offset).await?);
                 } else if format == OutputFormat::Json {
                     let (record, retried) = (RecordJson::new(record), *is_retried);
                     output.push_json(&DeadLetterJson { reason, at_ms: *at_ms, retried, record });
@@ -103,7 +103,7 @@ pub(super) async fn run(client: &Client, args: DeadLettersArgs) -> Result<(), Cl
                     } else {
                         (RowStyle::Plain, "")
                     };
-                    table.row(
+                    table.add_row(
                         style,
                         [record.offset.to_string(), format_timestamp(*at_ms), sanitize(reason) + again],
                     );
@@ -112,9 +112,9 @@ pub(super) async fn run(client: &Client, args: DeadLettersArgs) -> Result<(), Cl
         }
     }
     if retry {
-        notice(&format!("the group will retry {}", format_count(retried, "record")));
+        print_wait_notice(&format!("the group will retry {}", format_count(retried, "record")));
     } else if format == OutputFormat::Table {
-        output.buffer().extend_from_slice(table.text(0..1).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(0..1).as_bytes());
     }
     output.flush().await
 }

@@ -12,8 +12,8 @@ use sequor_cli_common::{
     global_flags::GlobalArgs,
     signals::ShutdownSignalListener,
     terminal::{
-        cluster_wait_notice::notice,
-        humanize::{format_count, plain_count},
+        cluster_wait_notice::print_wait_notice,
+        humanize::{format_count, format_plain_count},
         sanitize::sanitize,
         shell_quoting,
     },
@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use super::{
     options::{ConsumeOptions, consumer_failure},
     partitioned_member::process_partitions,
-    processing_loop::process,
+    processing_loop::process_records,
 };
 use crate::records::topic::find_topic;
 
@@ -40,7 +40,7 @@ pub(super) struct GroupMember<'a> {
     pub(super) topic: Option<&'a str>,
     pub(super) builder: ConsumerBuilder,
     /// Number of partitions, if the group is partitioned.
-    pub(super) partitions: Option<NonZeroU32>,
+    pub(super) partition_count: Option<NonZeroU32>,
 }
 
 impl GroupMember<'_> {
@@ -51,7 +51,7 @@ impl GroupMember<'_> {
         command: (&[OsString], &GlobalArgs),
         interruptions: &mut ShutdownSignalListener,
     ) -> Result<(), CliError> {
-        if options.until_end {
+        if options.stops_at_end {
             // Joining the group retries for as long as the cluster is unreachable. With `--until-end` that must be an
             // error instead, so contact the cluster first.
             // A missing topic is an error too: a mistyped name would otherwise succeed without processing anything.
@@ -73,14 +73,14 @@ impl GroupMember<'_> {
                 // Fail instead of rejoining, which would recreate the deleted group.
                 return Err(failure.context(format!("group {group} was deleted")));
             }
-            notice(&format!("rejoining group {group}: {failure}"));
+            print_wait_notice(&format!("rejoining group {group}: {failure}"));
         }
         match options.dead_letter_count.load(Ordering::Relaxed) {
             0 => Ok(()),
-            dead_letters => Err(CliExitCode::Error.because(format!(
+            dead_letters => Err(CliExitCode::Error.with_message(format!(
                 "not all records were processed: this run dead-lettered {}. See `sequor consumer dead-letters {}`",
                 format_count(dead_letters, "record"),
-                shell_quoting::quote(self.group.as_ref())
+                shell_quoting::quote_path(self.group.as_ref())
             ))),
         }
     }
@@ -94,19 +94,22 @@ impl GroupMember<'_> {
     ) -> Result<(), CliError> {
         let (builder, to_failure) =
             (self.builder.clone(), |error| join_failure(self.group, self.topic, error));
-        match self.partitions {
+        match self.partition_count {
             Some(partitions) => {
                 let shared = async { builder.join_partitioned(partitions).await.map_err(to_failure) };
-                let partitions = interruptions.run_until_signal(options.wait.limit(shared)).await?;
-                self.capture_end_offset(options).await?;
+                let partitions =
+                    interruptions.run_until_signal(options.join_wait.with_timeout(shared)).await?;
+                self.record_stop_offset(options).await?;
                 process_partitions(self.client, partitions, options, command, interruptions).await
             }
             None => {
                 let consumer = interruptions
-                    .run_until_signal(options.wait.limit(async { builder.join().await.map_err(to_failure) }))
+                    .run_until_signal(
+                        options.join_wait.with_timeout(async { builder.join().await.map_err(to_failure) }),
+                    )
                     .await?;
-                self.capture_end_offset(options).await?;
-                process(self.client, consumer, options, command, interruptions).await
+                self.record_stop_offset(options).await?;
+                process_records(self.client, consumer, options, command, interruptions).await
             }
         }
     }
@@ -115,7 +118,7 @@ impl GroupMember<'_> {
     async fn group_exists(&self, options: &ConsumeOptions) -> Result<bool, CliError> {
         loop {
             sleep(REJOIN_DELAY).await;
-            match self.client.partitions(self.group).await.map_err(CliError::from) {
+            match self.client.groups().partitions(self.group).await.map_err(CliError::from) {
                 Err(failure) if options.should_rejoin(&failure) => {}
                 partitions => return Ok(!partitions?.is_empty()),
             }
@@ -124,9 +127,9 @@ impl GroupMember<'_> {
 
     /// With `--until-end`, records the log's current end offset as the offset at which to stop. Only the first join
     /// does this.
-    async fn capture_end_offset(&self, options: &mut Arc<ConsumeOptions>) -> Result<(), CliError> {
+    async fn record_stop_offset(&self, options: &mut Arc<ConsumeOptions>) -> Result<(), CliError> {
         if let Some(options) =
-            Arc::get_mut(options).filter(|options| options.until_end && options.end_offset.is_none())
+            Arc::get_mut(options).filter(|options| options.stops_at_end && options.end_offset.is_none())
         {
             options.end_offset = Some(self.client.bounds(self.topic).await?.end);
         }
@@ -162,7 +165,7 @@ fn join_failure(group: &str, topic: Option<&str>, error: ConsumerError) -> CliEr
         ),
         ConsumerError::PartitionCountMismatch(partitions) => {
             let has = partitions.map_or("no partitions".to_owned(), |partitions| {
-                let count = plain_count(partitions.get().into(), "partition");
+                let count = format_plain_count(partitions.get().into(), "partition");
                 format!("{count}, so start it with --partitions {partitions}")
             });
             format!(
@@ -172,7 +175,7 @@ fn join_failure(group: &str, topic: Option<&str>, error: ConsumerError) -> CliEr
             )
         }
         ConsumerError::Reconfigured => {
-            return CliExitCode::Precondition.because(format!(
+            return CliExitCode::Precondition.with_message(format!(
                 "the filter or the partition count of group {display_name} was changed while this member was on \
                  standby or disconnected. This member exits and leaves the group unchanged. See `sequor consumer \
                  list`"
@@ -201,5 +204,5 @@ fn join_failure(group: &str, topic: Option<&str>, error: ConsumerError) -> CliEr
         }
         error => return consumer_failure(error),
     };
-    CliExitCode::Precondition.because(format!("cannot join the group: {reason}"))
+    CliExitCode::Precondition.with_message(format!("cannot join the group: {reason}"))
 }

@@ -8,7 +8,7 @@ use sequor_cli_common::{
     global_flags::OutputFormat,
     terminal::{
         buffered_stdout::{self, BufferedStdout},
-        humanize::plain_count as count,
+        humanize::format_plain_count as count,
         sanitize::sanitize,
         table::{RowStyle, Table},
     },
@@ -25,20 +25,20 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct GroupStatus {
     pub(crate) lag: GroupLag,
     /// Number of records that were trimmed before the group processed them.
-    pub(crate) missed: u64,
+    pub(crate) missed_records: u64,
     /// Whether `missed` is exact. Otherwise it is an upper bound.
-    pub(crate) is_missed_exact: bool,
+    pub(crate) is_missed_count_exact: bool,
 }
 
 /// Returns the group with this name, or its partitions. Fails if there is no such group.
 pub(super) async fn find_group(client: &Client, group: &str) -> Result<Vec<ConsumerGroupState>, CliError> {
-    let known = client.partitions(group).await?;
+    let known = client.groups().partitions(group).await?;
     if known.is_empty() { Err(no_such_group(group)) } else { Ok(known) }
 }
 
 pub(super) fn no_such_group(group: &str) -> CliError {
     CliExitCode::Precondition
-        .because(format!("there is no group {}: `sequor consumer run` creates one", sanitize(group)))
+        .with_message(format!("there is no group {}: `sequor consumer run` creates one", sanitize(group)))
 }
 
 /// Runs a scan of the log. Returns `None` if the scan times out, or if this client may not read the log.
@@ -51,7 +51,7 @@ async fn try_scan<T>(scan: impl Future<Output = Result<T, ConsumerError>>) -> Re
 
 /// Returns the lags of all groups. Fails if a group is unreadable, which the brokers' lag list would silently omit.
 pub(crate) async fn all_lags(client: &Client) -> Result<Vec<GroupLag>, CliError> {
-    let (readable, lags) = tokio::join!(client.groups(), client.lags());
+    let (readable, lags) = tokio::join!(client.groups().list(), client.groups().lags());
     readable?;
     Ok(lags?)
 }
@@ -61,14 +61,14 @@ pub(crate) async fn group_statuses(
     client: &Client,
     mut lags: Vec<GroupLag>,
 ) -> Result<Vec<GroupStatus>, CliError> {
-    try_scan(client.count_exact_lags(&mut lags)).await?;
-    let missed = try_scan(client.missed_records(&lags)).await?;
+    try_scan(client.groups().count_exact_lags(&mut lags)).await?;
+    let missed = try_scan(client.groups().missed_records(&lags)).await?;
     let status = |(at, lag): (usize, GroupLag)| {
         let bound = lag.records.min(lag.first.0.saturating_sub(lag.first_unprocessed.0));
         let missed = missed.as_ref().map(|missed| missed[at]);
         GroupStatus {
-            missed: missed.unwrap_or(bound),
-            is_missed_exact: missed.is_some() && lag.is_exact,
+            missed_records: missed.unwrap_or(bound),
+            is_missed_count_exact: missed.is_some() && lag.is_exact,
             lag,
         }
     };
@@ -81,7 +81,7 @@ async fn first_unprocessed(client: &Client, lag: &GroupLag) -> Result<Option<Tai
         ConsumerGroupState { position: lag.first_unprocessed, ..lag.group.clone() },
         client.bounds(lag.group.filter.topic.as_deref()).await?,
     );
-    Ok(try_scan(async { Ok(client.first_unprocessed(&group, &log).await?) }).await?.flatten())
+    Ok(try_scan(async { Ok(client.groups().first_unprocessed(&group, &log).await?) }).await?.flatten())
 }
 
 /// The JSON output for a group and its lag.
@@ -132,17 +132,17 @@ fn age_ms(client: &Client, at_ms: i64) -> u64 {
 impl<'a> GroupLagJson<'a> {
     fn new(
         client: &Client,
-        GroupStatus { lag, missed, is_missed_exact: is_missed_counted }: &'a GroupStatus,
+        GroupStatus { lag, missed_records, is_missed_count_exact: is_missed_counted }: &'a GroupStatus,
     ) -> Self {
         Self {
             group: &lag.group.name,
             topic: lag.group.filter.topic.as_deref(),
             position: lag.group.position.0,
             lag: lag.records,
-            is_upper_bound: !lag.is_exact || *missed > 0 && !is_missed_counted,
+            is_upper_bound: !lag.is_exact || *missed_records > 0 && !is_missed_counted,
             lag_ms: (lag.records == 0).then_some(0),
             waiting_ms: lag.waiting_ms,
-            trimmed: *missed,
+            trimmed: *missed_records,
             failures: lag.group.failures.into(),
             last_error: lag.group.last_error.as_deref(),
             dead_letters: lag.dead_letters,
@@ -173,7 +173,7 @@ pub(crate) fn format_ms(ms: u64) -> String {
     humantime::format_duration(Duration::from_secs(ms / 1000)).to_string()
 }
 
-pub(super) async fn list(client: &Client, format: OutputFormat) -> Result<(), CliError> {
+pub(super) async fn list_groups(client: &Client, format: OutputFormat) -> Result<(), CliError> {
     let all = group_statuses(client, all_lags(client).await?).await?;
     let mut output = BufferedStdout::new();
     if format == OutputFormat::Json {
@@ -183,7 +183,8 @@ pub(super) async fn list(client: &Client, format: OutputFormat) -> Result<(), Cl
         return output.flush().await;
     }
     let holders: BTreeMap<_, _> = client
-        .held_locks(&sequor_client::stored::Namespace::GROUP.lock_name(""))
+        .locks()
+        .held(&sequor_client::stored::Namespace::GROUP.lock_name(""))
         .await?
         .into_iter()
         .collect();
@@ -198,27 +199,27 @@ pub(super) async fn list(client: &Client, format: OutputFormat) -> Result<(), Cl
         let bound = if status.lag.is_exact { "" } else { "at most " };
         let trimmed = match row.trimmed {
             0 => String::new(),
-            trimmed if status.is_missed_exact => format!(" ({trimmed} trimmed)"),
+            trimmed if status.is_missed_count_exact => format!(" ({trimmed} trimmed)"),
             trimmed => format!(" (up to {trimmed} trimmed)"),
         };
         let (position, dead_letter) = (row.position.to_string(), row.dead_letters.to_string());
         let (behind, moved) =
             (format!("{bound}{}{trimmed}", row.lag), format_ms(row.last_commit_ms) + " ago");
-        table.row(style, [sanitize(row.group), position, behind, dead_letter, moved, member]);
+        table.add_row(style, [sanitize(row.group), position, behind, dead_letter, moved, member]);
     }
-    output.buffer().extend_from_slice(table.text(1..5).as_bytes());
+    output.buffer().extend_from_slice(table.render_text(1..5).as_bytes());
     output.flush().await
 }
 
-pub(super) async fn show(client: &Client, group: &str, format: OutputFormat) -> Result<(), CliError> {
-    let all = group_statuses(client, client.lags_of(group).await?).await?;
+pub(super) async fn show_group(client: &Client, group: &str, format: OutputFormat) -> Result<(), CliError> {
+    let all = group_statuses(client, client.groups().lags_of(group).await?).await?;
     let each = all.iter().map(|status| GroupLagJson::new(client, status));
     let mut row = GroupLagJson {
         group,
         ..each.reduce(|sum, other| sum.merge(&other)).ok_or_else(|| no_such_group(group))?
     };
     if let Some(last) =
-        all.iter().filter(|it| it.lag.records > it.missed).min_by_key(|it| it.lag.first_unprocessed)
+        all.iter().filter(|it| it.lag.records > it.missed_records).min_by_key(|it| it.lag.first_unprocessed)
     {
         row.lag_ms = first_unprocessed(client, &last.lag).await?.map(|open| age_ms(client, open.timestamp));
     }

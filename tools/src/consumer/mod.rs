@@ -20,10 +20,10 @@ use std::{ffi::OsString, num::NonZeroU32, sync::atomic::AtomicU64, time::Duratio
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
-    global_flags::{GlobalArgs, OutputFormat, duration, number, session_ttl},
+    global_flags::{GlobalArgs, OutputFormat, parse_duration, parse_number, parse_session_ttl},
     signals::ShutdownSignalListener,
     terminal::{
-        cluster_wait_notice::{self, WaitNoticeDelay, notice},
+        cluster_wait_notice::{self, WaitNoticeDelay, print_wait_notice},
         humanize,
         sanitize::sanitize,
         shell_quoting,
@@ -44,7 +44,7 @@ use self::{
 };
 use crate::{
     command_line::time_arg::{TimeArg, parse_time_arg},
-    records::{producer::delete_failure, topic::topic_name},
+    records::{producer::delete_failure, topic::parse_topic_name},
 };
 
 #[derive(Debug, clap::Args)]
@@ -163,7 +163,7 @@ Examples:
         /// Name of the group.
         group: String,
         /// Offset of the next record to process.
-        #[arg(value_parser = number, required_unless_present_any = ["since", "skip_trimmed"])]
+        #[arg(value_parser = parse_number, required_unless_present_any = ["since", "skip_trimmed"])]
         offset: Option<u64>,
         /// Seek to the first record written at or after this time: a duration ago, such as 10m or 2h, or a timestamp
         /// with a time zone, such as 2026-12-20T12:00:00Z. Write times come from the clock of the broker that was the
@@ -200,7 +200,7 @@ struct RunArgs {
     /// Name of the group.
     group: String,
     /// Process this topic instead of the whole log. All offsets of the group are then the topic's own.
-    #[arg(long, value_name = "NAME", value_parser = topic_name)]
+    #[arg(long, value_name = "NAME", value_parser = parse_topic_name)]
     topic: Option<String>,
     /// Process only records of this producer. `import/*` matches all producers with that prefix.
     #[arg(long, value_name = "NAME")]
@@ -233,7 +233,7 @@ struct RunArgs {
     #[arg(long, default_value = "exactly-once")]
     mode: DeliveryMode,
     /// Session TTL: how long other members wait if this machine or its connection fails. From 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_session_ttl)]
     ttl: Duration,
     /// Store state for the command, starting with this JSON value.
     #[arg(long, value_name = "INITIAL", value_parser = single_line_json)]
@@ -247,7 +247,7 @@ struct RunArgs {
           value_parser = clap::value_parser!(u32).range(1..))]
     max_consecutive_dead_letters: u32,
     /// Kill the command if it acknowledges none of its pending records for this long. This counts as a failure.
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     timeout: Option<Duration>,
     /// Count the command as finished when its own process exits, without waiting for its child processes. Use it for
     /// commands that start a daemon, as gpg and ssh can.
@@ -271,7 +271,7 @@ fn single_line_json(text: &str) -> Result<String, String> {
 pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), CliError> {
     match &args.command {
         ConsumerCommand::Delete { yes: false, .. } => {
-            return Err(CliExitCode::Usage.because(
+            return Err(CliExitCode::Usage.with_message(
                 "the group was not deleted: deleting it discards its position. Pass --yes to confirm",
             ));
         }
@@ -282,7 +282,7 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
                     || args.timeout.is_some()
                     || args.whole_transactions) =>
         {
-            return Err(CliExitCode::Usage.because(
+            return Err(CliExitCode::Usage.with_message(
                 "--mode at-most-once cannot be combined with --state, --max-attempts, --timeout or \
                  --whole-transactions: they need acknowledgements, which that mode ignores",
             ));
@@ -294,14 +294,14 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
     let work = async {
         match args.command {
             ConsumerCommand::Run(args) => run_member(*args, &client, global, &mut signals).await,
-            ConsumerCommand::List { output } => lag::list(&client, output).await,
-            ConsumerCommand::Lag { group, output } => lag::show(&client, &group, output).await,
+            ConsumerCommand::List { output } => lag::list_groups(&client, output).await,
+            ConsumerCommand::Lag { group, output } => lag::show_group(&client, &group, output).await,
             ConsumerCommand::Seek { group, skip_trimmed: true, .. } => skip_trimmed(&client, &group).await,
             ConsumerCommand::Seek { group, offset, since, yes, .. } => {
                 let offset = match (offset, since) {
                     (None, Some(since)) => {
                         let topic = find_group(&client, &group).await?.swap_remove(0).filter.topic;
-                        since.offset(&client, topic.as_deref()).await?
+                        since.resolve_offset(&client, topic.as_deref()).await?
                     }
                     (offset, _) => Offset(offset.expect("clap requires OFFSET or --since")),
                 };
@@ -309,19 +309,19 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
             }
             ConsumerCommand::DeadLetters(args) => dead_letters::run(&client, args).await,
             ConsumerCommand::Delete { group, .. } => {
-                check_no_kafka_member(&client.lags_of(&group).await?)?;
+                check_no_kafka_member(&client.groups().lags_of(&group).await?)?;
                 for existing in find_group(&client, &group).await? {
                     if existing.name == group && existing.base_name() != group {
-                        return Err(CliExitCode::Precondition.because(format!(
+                        return Err(CliExitCode::Precondition.with_message(format!(
                             "nothing was deleted: {} is a partition, and cannot be deleted on its own. `sequor \
                              consumer delete {}` deletes the group with all of its partitions",
                             sanitize(&group),
-                            shell_quoting::quote(existing.base_name().as_ref())
+                            shell_quoting::quote_path(existing.base_name().as_ref())
                         )));
                     }
                 }
                 // Succeed even if the group no longer exists: another client may have deleted it first.
-                match client.delete_group(&group).await {
+                match client.groups().delete(&group).await {
                     Ok(_) => Ok(()),
                     Err(LockError::Call(error)) => Err(delete_failure(error)),
                     Err(error) => Err(error.into()),
@@ -342,11 +342,11 @@ async fn run_member(
     signals: &mut ShutdownSignalListener,
 ) -> Result<(), CliError> {
     if let Some(name) =
-        (RecordFilter { producer: args.producer.clone(), ..RecordFilter::default() }).one_producer()
-        && let Ok(None) = client.lookup(name).await
+        (RecordFilter { producer: args.producer.clone(), ..RecordFilter::default() }).single_producer_name()
+        && let Ok(None) = client.producers().get(name).await
     {
         let name = sanitize(name);
-        notice(&format!(
+        print_wait_notice(&format!(
             "producer {name} does not exist yet: see `sequor producer list`. Gateway streams are not in the log: \
              write to the gateway's `/v1/log` instead"
         ));
@@ -361,19 +361,20 @@ async fn run_member(
     let builder = if args.from_end { builder.from_end() } else { builder };
     let builder = if args.change_filter { builder.change_filter() } else { builder };
     let builder = if args.whole_transactions { builder.whole_transactions() } else { builder };
-    let records = args.prefetch.unwrap_or(if args.partitions.is_some() { 100 } else { 10_000 }) as usize;
-    let prefetch = PrefetchLimit { records, is_fixed: args.prefetch.is_some() };
+    let max_unacked_records =
+        args.prefetch.unwrap_or(if args.partitions.is_some() { 100 } else { 10_000 }) as usize;
+    let prefetch = PrefetchLimit { max_unacked_records, is_fixed: args.prefetch.is_some() };
     let dead_letter = args.max_attempts.map(|failures| sequor_supervisor::restart_policy::DeadLetterPolicy {
         max_attempts: failures,
         max_consecutive,
     });
     let (end, dead_letter_count) = (None, AtomicU64::default());
     let options = ConsumeOptions {
-        leave_running: args.leave_running,
-        wait: args.wait,
+        leaves_descendants_running: args.leave_running,
+        join_wait: args.wait,
         mode,
         cluster_id: client.config().cluster.to_string(),
-        until_end,
+        stops_at_end: until_end,
         end_offset: end,
         ttl,
         prefetch,
@@ -382,18 +383,18 @@ async fn run_member(
         ack_timeout: timeout,
         dead_letter_count,
     };
-    let partitions = args.partitions.and_then(NonZeroU32::new);
+    let partition_count = args.partitions.and_then(NonZeroU32::new);
     let member =
-        GroupMember { client, group: &args.group, topic: args.topic.as_deref(), builder, partitions };
+        GroupMember { client, group: &args.group, topic: args.topic.as_deref(), builder, partition_count };
     member.run(options, (&args.command, global), signals).await
 }
 
 async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Result<(), CliError> {
-    let before = client.lags_of(&group).await?;
+    let before = client.groups().lags_of(&group).await?;
     check_no_kafka_member(&before)?;
     let position = before.iter().map(|lag| lag.group.position).max().ok_or_else(|| no_such_group(&group))?;
     if !yes && before.iter().all(|lag| (lag.first..position).contains(&offset)) {
-        return Err(CliExitCode::Precondition.because(format!(
+        return Err(CliExitCode::Precondition.with_message(format!(
             "the group's offset was not changed: group {} is at offset {position}. It would reprocess the records from \
              offset {offset} and write their results again. Pass --yes to confirm",
             sanitize(&group)
@@ -401,9 +402,9 @@ async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Resu
     }
     let mut skipped = Vec::new();
     for lag in &before {
-        skipped.extend(client.unprocessed_before(lag, offset).await);
+        skipped.extend(client.groups().unprocessed_before(lag, offset).await);
     }
-    if !client.seek(&group, offset).await.map_err(seek_failure)? {
+    if !client.groups().seek(&group, offset).await.map_err(seek_failure)? {
         return Err(no_such_group(&group));
     }
     print_skipped(skipped);
@@ -423,7 +424,7 @@ pub(crate) fn is_kafka_group(group: &ConsumerGroupState) -> bool {
 fn check_no_kafka_member(lags: &[GroupLag]) -> Result<(), CliError> {
     match lags.iter().find(|lag| lag.members > 0 && is_kafka_group(&lag.group)) {
         None => Ok(()),
-        Some(lag) => Err(CliExitCode::Precondition.because(format!(
+        Some(lag) => Err(CliExitCode::Precondition.with_message(format!(
             "nothing was changed: a Kafka consumer is a member of {}. Stop the group's consumers first",
             sanitize(&lag.group.name)
         ))),
@@ -450,14 +451,14 @@ fn seek_failure(error: ConsumerError) -> CliError {
              continue there"
         )
     };
-    CliExitCode::Precondition.because(format!("the group's offset was not changed: {problem}"))
+    CliExitCode::Precondition.with_message(format!("the group's offset was not changed: {problem}"))
 }
 
 async fn skip_trimmed(client: &Client, group: &str) -> Result<(), CliError> {
     find_group(client, group).await?;
-    let moved = client.skip_trimmed(group).await?;
+    let moved = client.groups().skip_trimmed(group).await?;
     if moved.is_empty() {
-        notice("the group missed no records; its position is unchanged");
+        print_wait_notice("the group missed no records; its position is unchanged");
     }
     print_skipped(moved.iter().map(|(lag, missed)| UnprocessedRecords {
         group: lag.group.clone(),
@@ -477,7 +478,7 @@ fn print_skipped(all: impl IntoIterator<Item = UnprocessedRecords>) {
         ..sum
     };
     if let Some(all) = all.into_iter().reduce(sum) {
-        notice(&format!(
+        print_wait_notice(&format!(
             "the group skips {}{} that it has not processed, starting at offset {}",
             if all.is_exact { "" } else { "up to " },
             humanize::format_count(all.records, "record"),

@@ -17,7 +17,7 @@ pub(super) struct ConsumeOptions {
     /// The cluster's ID, with which a command that stores offsets elsewhere detects a restored cluster.
     pub(super) cluster_id: String,
     /// Whether to stop at the end offset that the log has when this member first joins.
-    pub(super) until_end: bool,
+    pub(super) stops_at_end: bool,
     /// With `--until-end`, the offset before which the group stops. It is set when the member first joins.
     pub(super) end_offset: Option<Offset>,
     pub(super) ttl: Duration,
@@ -29,9 +29,9 @@ pub(super) struct ConsumeOptions {
     /// How long the command may hold records without acknowledging any.
     pub(super) ack_timeout: Option<Duration>,
     /// Whether the command may leave processes running when it exits.
-    pub(super) leave_running: bool,
+    pub(super) leaves_descendants_running: bool,
     /// How long the member waits each time it joins the group.
-    pub(super) wait: WaitArgs,
+    pub(super) join_wait: WaitArgs,
     /// Number of dead letters that this member has created since it started.
     pub(super) dead_letter_count: AtomicU64,
 }
@@ -51,15 +51,15 @@ pub(super) enum DeliveryMode {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PrefetchLimit {
     /// Maximum number of unacknowledged records.
-    pub(super) records: usize,
+    pub(super) max_unacked_records: usize,
     /// Whether `--prefetch` was given. Otherwise the limit grows if the command waits for more records.
     pub(super) is_fixed: bool,
 }
 
 impl ConsumeOptions {
     /// Returns the error for a member whose lock was not renewed within its TTL.
-    pub(super) fn session_expired(&self) -> CliError {
-        CliExitCode::Precondition.because(format!(
+    pub(super) fn session_expired_error(&self) -> CliError {
+        CliExitCode::Precondition.with_message(format!(
             "the cluster received no keep-alive from this member for {}, so another member may be active. If this \
              machine is overloaded, increase --ttl",
             humantime::format_duration(self.ttl)
@@ -70,8 +70,10 @@ impl ConsumeOptions {
     /// the group has a problem. With `--until-end`, an unreachable cluster is fatal.
     pub(super) fn should_rejoin(&self, failure: &CliError) -> bool {
         match failure {
-            CliError::Message { exit: CliExitCode::Unreachable, .. } => !self.until_end,
-            failure => *failure == self.session_expired() || *failure == ConsumerError::Superseded.into(),
+            CliError::Message { exit: CliExitCode::Unreachable, .. } => !self.stops_at_end,
+            failure => {
+                *failure == self.session_expired_error() || *failure == ConsumerError::Superseded.into()
+            }
         }
     }
 }
@@ -79,6 +81,7 @@ impl ConsumeOptions {
 /// Converts a consumer error into a failure. If the group's records were trimmed, adds how to continue.
 pub(super) fn consumer_failure(error: ConsumerError) -> CliError {
     let ConsumerError::Trimmed { group, .. } = &error else { return error.into() };
-    let word = shell_quoting::quote(group.as_ref());
-    CliExitCode::Error.because(format!("{error}. `sequor consumer seek {word} --skip-trimmed` skips them"))
+    let word = shell_quoting::quote_path(group.as_ref());
+    CliExitCode::Error
+        .with_message(format!("{error}. `sequor consumer seek {word} --skip-trimmed` skips them"))
 }

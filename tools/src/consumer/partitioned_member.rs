@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use super::{
     options::{ConsumeOptions, consumer_failure},
-    processing_loop::process,
+    processing_loop::process_records,
 };
 
 /// Processes the partitions assigned to this member. If the command fails in one partition, the others stop gracefully.
@@ -52,13 +52,13 @@ pub(super) async fn process_partitions(
                     // Each process of the command receives the signals that this process receives.
                     let mut interruptions = ShutdownSignalListener::listen()?;
                     tasks.spawn(async move {
-                        process(&client, consumer, &options, (&command, &global), &mut interruptions).await
+                        process_records(&client, consumer, &options, (&command, &global), &mut interruptions).await
                     });
                 }
                 Ok(None) => partitions = None,
                 Err(error) => {
                     failure.get_or_insert(match error {
-                        error if error.is_outage() && error.exit_code() != CliExitCode::Unreachable => options.session_expired(),
+                        error if error.is_outage() && error.exit_code() != CliExitCode::Unreachable => options.session_expired_error(),
                         error => consumer_failure(error),
                     });
                     partitions = None;

@@ -10,12 +10,12 @@ use std::{
 };
 
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode, causes},
+    exit_codes::{CliError, CliExitCode, cause_messages},
     global_flags::GlobalArgs,
     signals::ShutdownSignalListener,
     terminal::{
-        cluster_wait_notice::notice,
-        humanize::{format_count, time},
+        cluster_wait_notice::print_wait_notice,
+        humanize::{format_count, format_elapsed},
         sanitize::sanitize,
         shell_quoting,
     },
@@ -27,10 +27,10 @@ use sequor_supervisor::restart_policy::{
 use tokio::time::{sleep, timeout};
 
 use super::{
-    command_process::{AttemptFailure, AttemptInput, AttemptOutcome, attempt},
+    command_process::{AttemptFailure, AttemptInput, AttemptOutcome, run_attempt},
     options::ConsumeOptions,
 };
-use crate::supervisor::{FORWARD_SIGNALS, Supervisor, SupervisorStopReason, lock_lost};
+use crate::supervisor::{FORWARD_SIGNALS, Supervisor, SupervisorStopReason, lock_lost_error};
 
 /// Timeout for reporting a failure of the command to the cluster.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ const RETRIED_BYTES_MAX: usize = 4 << 20;
 const RETRY_TIME_SLICE: Duration = Duration::from_secs(5);
 
 /// Runs the command until it has processed all of its records, or fails.
-pub(super) async fn process(
+pub(super) async fn process_records(
     client: &Client,
     mut consumer: Consumer,
     options: &ConsumeOptions,
@@ -50,7 +50,7 @@ pub(super) async fn process(
     interruptions: &mut ShutdownSignalListener,
 ) -> Result<(), CliError> {
     if options.initial_state.is_none() && consumer.state().is_some() {
-        return Err(CliExitCode::Precondition.because(format!(
+        return Err(CliExitCode::Precondition.with_message(format!(
             "no record was processed: group {} stores state, but --state was not given, so the command would not \
              receive that state. Pass --state, as in earlier runs",
             sanitize(&consumer.group().name)
@@ -58,24 +58,26 @@ pub(super) async fn process(
     }
     let supervisor = Supervisor::new(consumer.lock().validity(), FORWARD_SIGNALS, global);
     let mut active = ActiveMember {
-        log_restarts: RestartBackoffState::new(consumer.group().failures > 0),
-        retry_restarts: RestartBackoffState::new(false),
-        retried_since: None,
+        log_record_backoff: RestartBackoffState::new(consumer.group().failures > 0),
+        dead_letter_backoff: RestartBackoffState::new(false),
+        dead_letter_retry_start: None,
         consumer: &mut consumer,
         options,
         command: (command, &supervisor),
     };
-    let done = supervisor.supervise(interruptions, active.work(client)).await;
+    let done = supervisor.supervise(interruptions, active.process_records(client)).await;
     if done.is_ok() && consumer.is_revoked() {
         supervisor.release_lease(consumer.leave()).await;
     }
-    match done.map_err(|failure| if failure == lock_lost() { options.session_expired() } else { failure }) {
+    match done.map_err(
+        |failure| if failure == lock_lost_error() { options.session_expired_error() } else { failure },
+    ) {
         // A member that was asked to stop does not rejoin.
         Err(failure)
             if options.should_rejoin(&failure)
                 && !matches!(supervisor.stop_reason(), None | Some(SupervisorStopReason::Lost)) =>
         {
-            Err(supervisor.failure())
+            Err(supervisor.stop_error())
         }
         done => done,
     }
@@ -86,26 +88,26 @@ struct ActiveMember<'a> {
     consumer: &'a mut Consumer,
     options: &'a ConsumeOptions,
     command: (&'a [OsString], &'a Supervisor),
-    log_restarts: RestartBackoffState,
-    retry_restarts: RestartBackoffState,
+    log_record_backoff: RestartBackoffState,
+    dead_letter_backoff: RestartBackoffState,
     /// When the member switched from log records to retried dead letters.
-    retried_since: Option<Instant>,
+    dead_letter_retry_start: Option<Instant>,
 }
 
 impl ActiveMember<'_> {
-    async fn work(&mut self, client: &Client) -> Result<(), CliError> {
+    async fn process_records(&mut self, client: &Client) -> Result<(), CliError> {
         loop {
             let input = self.next_input().await?;
             let is_retried = matches!(input, AttemptInput::Retried(_));
-            match attempt(self.consumer, (self.options, input), self.command).await? {
+            match run_attempt(self.consumer, (self.options, input), self.command).await? {
                 AttemptOutcome::AtEnd if self.consumer.has_retry().await? => {}
                 AttemptOutcome::Stopped | AttemptOutcome::AtEnd => {
                     let Some(end) = self.options.end_offset else { return Ok(()) };
                     return commit_past_skipped(client, self.consumer, end).await;
                 }
                 AttemptOutcome::InputProcessed if self.consumer.is_revoked() => return Ok(()),
-                AttemptOutcome::InputProcessed if is_retried => self.retry_restarts.on_success(),
-                AttemptOutcome::InputProcessed => self.log_restarts.on_success(),
+                AttemptOutcome::InputProcessed if is_retried => self.dead_letter_backoff.on_success(),
+                AttemptOutcome::InputProcessed => self.log_record_backoff.on_success(),
                 AttemptOutcome::Failed(failure_info)
                     if is_retried && failure_info.may_be_caused_by_record() =>
                 {
@@ -119,9 +121,12 @@ impl ActiveMember<'_> {
     /// Returns the input for the next process of the command.
     async fn next_input(&mut self) -> Result<AttemptInput, ConsumerError> {
         let (mut records, mut bytes) = (Vec::new(), 0);
-        let since = *self.retried_since.get_or_insert_with(Instant::now);
-        let records_max =
-            self.retry_restarts.record_limit().min(self.options.prefetch.records).min(RETRIED_MAX);
+        let since = *self.dead_letter_retry_start.get_or_insert_with(Instant::now);
+        let records_max = self
+            .dead_letter_backoff
+            .max_records_per_process()
+            .min(self.options.prefetch.max_unacked_records)
+            .min(RETRIED_MAX);
         while since.elapsed() < RETRY_TIME_SLICE
             && records.len() < records_max
             && bytes < RETRIED_BYTES_MAX
@@ -131,8 +136,8 @@ impl ActiveMember<'_> {
             records.push(retried);
         }
         if records.is_empty() {
-            self.retried_since = None;
-            return Ok(AttemptInput::Next(self.log_restarts.record_limit()));
+            self.dead_letter_retry_start = None;
+            return Ok(AttemptInput::Next(self.log_record_backoff.max_records_per_process()));
         }
         Ok(AttemptInput::Retried(records))
     }
@@ -140,15 +145,15 @@ impl ActiveMember<'_> {
     fn log(&self, message: &str) {
         // Prefix the message with the partition's name, because a member can have several partitions.
         match self.consumer.group().filter.partition {
-            Some(_) => notice(&format!("{}: {message}", sanitize(&self.consumer.group().name))),
-            None => notice(message),
+            Some(_) => print_wait_notice(&format!("{}: {message}", sanitize(&self.consumer.group().name))),
+            None => print_wait_notice(message),
         }
     }
 
     /// Handles a failure of the command on retried dead letters.
     async fn handle_retry_failure(&mut self, failure_info: AttemptFailure) -> Result<(), CliError> {
-        self.retry_restarts.limit_to_one_record();
-        if let Some(record) = failure_info.suspect() {
+        self.dead_letter_backoff.limit_to_one_record();
+        if let Some(record) = failure_info.failing_record() {
             self.consumer.dead_letter(record, failure_info.reason()).await?;
             self.log(&format!("{}: offset {record} is a dead letter again", failure_info.reason()));
             self.options.dead_letter_count.fetch_add(1, Ordering::Relaxed);
@@ -168,7 +173,7 @@ impl ActiveMember<'_> {
         };
         self.consumer.rewind().await?;
         let consecutive_dead_letters = self.consumer.group().consecutive_dead_letters;
-        let suspect = match failure_info.suspect() {
+        let suspect = match failure_info.failing_record() {
             Some(_) => CommandFailureCause::Record {
                 failures: self.consumer.record_failure().await?,
                 consecutive_dead_letters,
@@ -176,12 +181,12 @@ impl ActiveMember<'_> {
             None if failure_info.error.is_external_kill() => CommandFailureCause::External,
             None => CommandFailureCause::Records,
         };
-        let (failure_info, outage) = match self.log_restarts.on_failure(suspect, policy) {
+        let (failure_info, outage) = match self.log_record_backoff.on_failure(suspect, policy) {
             RestartDecision::Retry => (failure_info, None),
-            RestartDecision::Outage => (failure_info, Some(self.outage_hint())),
+            RestartDecision::Outage => (failure_info, Some(self.stuck_group_hint())),
             // Probe with empty input: a command that fails even then would fail on every record.
             RestartDecision::DeadLetter => {
-                match attempt(self.consumer, (self.options, AttemptInput::Next(0)), self.command).await? {
+                match run_attempt(self.consumer, (self.options, AttemptInput::Next(0)), self.command).await? {
                     AttemptOutcome::Failed(broken) => (
                         broken,
                         Some(
@@ -189,30 +194,30 @@ impl ActiveMember<'_> {
                                 .to_owned(),
                         ),
                     ),
-                    _ => return self.dead_letter(&failure_info, policy).await,
+                    _ => return self.dead_letter_record(&failure_info, policy).await,
                 }
             }
         };
         // With `--until-end`, fail instead of retrying forever.
-        if outage.is_some() && self.options.until_end {
+        if outage.is_some() && self.options.stops_at_end {
             return Err(self.exit_failure(&failure_info, outage));
         }
         let (pause, outage) = (
-            self.log_restarts.next_backoff(),
+            self.log_record_backoff.next_backoff(),
             outage.map(|reason| format!(". {reason}")).unwrap_or_default(),
         );
-        self.log(&format!("{}; retrying in {}{outage}", failure_info.reason(), time(pause)));
+        self.log(&format!("{}; retrying in {}{outage}", failure_info.reason(), format_elapsed(pause)));
         sleep(pause).await;
         Ok(())
     }
 
-    async fn dead_letter(
+    async fn dead_letter_record(
         &mut self,
         failure_info: &AttemptFailure,
         policy: DeadLetterPolicy,
     ) -> Result<(), CliError> {
-        self.log_restarts.reset_backoff();
-        let record = failure_info.suspect().expect("only a suspect record becomes a dead letter");
+        self.log_record_backoff.reset_backoff();
+        let record = failure_info.failing_record().expect("only a suspect record becomes a dead letter");
         // The member has rewound since it delivered the record.
         self.consumer.next_before(record.plus(1)).await?;
         self.consumer.dead_letter(record, failure_info.reason()).await?;
@@ -224,7 +229,7 @@ impl ActiveMember<'_> {
     }
 
     /// Returns a message that explains why the group is stuck at this record, and how to continue.
-    fn outage_hint(&self) -> String {
+    fn stuck_group_hint(&self) -> String {
         let group = self.consumer.group();
         format!(
             "Offset {} was not made a dead letter, because the command also failed on the {} before it. Once the \
@@ -232,23 +237,23 @@ impl ActiveMember<'_> {
              fault, raise --max-consecutive-dead-letters",
             group.position,
             format_count(group.consecutive_dead_letters.into(), "record"),
-            shell_quoting::quote(group.base_name().as_ref())
+            shell_quoting::quote_path(group.base_name().as_ref())
         )
     }
 
     /// Returns the error with which the member exits. Its exit code is that of the command.
     fn exit_failure(&self, failure_info: &AttemptFailure, hint: Option<String>) -> CliError {
         let (group, fault) = (self.consumer.group(), &failure_info.error);
-        let hint =
-            hint.unwrap_or_else(|| fault.recovery_hint(&group.name, group.position, failure_info.record));
+        let hint = hint
+            .unwrap_or_else(|| fault.recovery_hint(&group.name, group.position, failure_info.first_unacked));
         let failure = CliError::Message {
             exit: CliExitCode::Error,
             text: format!("{fault}. {hint}"),
-            causes: causes(fault),
+            causes: cause_messages(fault),
         };
-        let Some(code) = fault.code() else { return failure };
+        let Some(code) = fault.exit_code() else { return failure };
         // Print the message here, because `CliError::Code` carries only the exit code.
-        let _reported = failure.report("sequor");
+        let _reported = failure.print_to_stderr("sequor");
         CliError::Code(code)
     }
 }
@@ -274,18 +279,18 @@ impl AttemptFailure {
     /// Returns the error message, followed by the last line of the command's stderr.
     fn reason(&self) -> String {
         let mut reason = self.error.to_string();
-        let causes = causes(&self.error);
-        causes.iter().chain(&self.last_line).for_each(|more| reason += &format!(": {more}"));
+        let causes = cause_messages(&self.error);
+        causes.iter().chain(&self.last_stderr_line).for_each(|more| reason += &format!(": {more}"));
         reason
     }
 
     /// Returns whether one of the unacknowledged records may have caused this failure.
     fn may_be_caused_by_record(&self) -> bool {
-        self.record.is_some() && !self.error.is_external_kill() && !self.error.is_permanent()
+        self.first_unacked.is_some() && !self.error.is_external_kill() && !self.error.is_permanent()
     }
 
     /// Returns the record that caused the failure, if it has been isolated.
-    fn suspect(&self) -> Option<Offset> {
-        self.record.filter(|_| self.is_only_record && self.may_be_caused_by_record())
+    fn failing_record(&self) -> Option<Offset> {
+        self.first_unacked.filter(|_| self.is_single_unacked_record && self.may_be_caused_by_record())
     }
 }

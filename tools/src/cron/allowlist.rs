@@ -19,7 +19,7 @@ impl CommandAllowlist {
     /// Reads a file with one command per line. Ignores empty lines and lines that start with `#`.
     pub(super) fn read(path: &Path) -> Result<Self, CliError> {
         let text = fs::read_to_string(path).map_err(|error| {
-            CliExitCode::Usage.because(format!("cannot read {}", path.display())).caused_by(&error)
+            CliExitCode::Usage.with_message(format!("cannot read {}", path.display())).caused_by(&error)
         })?;
         // Windows editors start a file with a byte order mark.
         let text = text.trim_start_matches('\u{feff}');
@@ -27,7 +27,7 @@ impl CommandAllowlist {
             text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
         let words = |(at, line): (usize, &str)| {
             let wrong = || format!("{}, line {}: unterminated quote", path.display(), at + 1);
-            shlex::split(line).ok_or_else(|| CliExitCode::Usage.because(wrong()))
+            shlex::split(line).ok_or_else(|| CliExitCode::Usage.with_message(wrong()))
         };
         Ok(Self::Only(lines.map(words).collect::<Result<_, _>>()?))
     }

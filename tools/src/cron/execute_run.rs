@@ -19,7 +19,7 @@ use crate::{
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) fn log(text: &str) {
-    buffered_stdout::notice("sequor cron", &sanitize(text));
+    buffered_stdout::print_notice("sequor cron", &sanitize(text));
 }
 
 /// Logs a failed operation, and sleeps before the next attempt.
@@ -32,7 +32,7 @@ pub(super) async fn log_and_back_off(error_context: &str, failure: CliError) -> 
         // the rule `cron *`.
         let text =
             "the cluster rejected this worker. It needs the ACL rule `cron *`: see `sequor access list`";
-        return Err(CliExitCode::NotAllowed.because(format!("{error_context}: {text}")));
+        return Err(CliExitCode::NotAllowed.with_message(format!("{error_context}: {text}")));
     }
     log(&format!("{error_context}: {failure}"));
     sleep(RETRY_DELAY).await;

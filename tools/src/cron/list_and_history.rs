@@ -66,7 +66,7 @@ struct ScheduleJson<'a> {
     failures: usize,
 }
 
-pub(super) async fn list(args: &ListArgs, client: &Client) -> Result<(), CliError> {
+pub(super) async fn list_schedules(args: &ListArgs, client: &Client) -> Result<(), CliError> {
     let head = ["schedule", "when", "time zone", "last", "next", "state", "command"];
     let (mut output, mut table) = (BufferedStdout::new(), Table::new(head));
     let waiting = PendingRuns::load(client, None).await?;
@@ -83,7 +83,7 @@ pub(super) async fn list(args: &ListArgs, client: &Client) -> Result<(), CliErro
                 next_ms: *next_ms,
                 paused: pause.is_some(),
                 command,
-                pending: waiting.of_schedule(name),
+                pending: waiting.runs_of_schedule(name),
                 last,
                 last_success_ms: status.success_ms,
                 failures,
@@ -95,7 +95,7 @@ pub(super) async fn list(args: &ListArgs, client: &Client) -> Result<(), CliErro
             Some(PauseReason::Manual) => "paused".to_owned(),
             Some(PauseReason::Restored) => "paused by the restore".to_owned(),
         };
-        let now = waiting.current_state(name).unwrap_or_default();
+        let now = waiting.describe_oldest_run(name).unwrap_or_default();
         let style = match pause {
             Some(_) => RowStyle::Faint,
             None if failures > 0 || now.starts_with("blocked:") => RowStyle::Bad,
@@ -117,10 +117,10 @@ pub(super) async fn list(args: &ListArgs, client: &Client) -> Result<(), CliErro
             sanitize(&now),
             command,
         ];
-        table.row(style, cells);
+        table.add_row(style, cells);
     }
     if args.output == OutputFormat::Table {
-        output.buffer().extend_from_slice(table.text(..0).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
     }
     output.flush().await?;
     report_undecodable(statuses.undecodable.iter().chain(&waiting.undecodable))
@@ -133,16 +133,16 @@ fn report_undecodable<'a>(errors: impl Iterator<Item = &'a DecodeError>) -> Resu
         return Ok(());
     }
     Err(CliExitCode::Precondition
-        .because(format!("the output is incomplete: {}", Vec::from_iter(messages).join("; "))))
+        .with_message(format!("the output is incomplete: {}", Vec::from_iter(messages).join("; "))))
 }
 
-pub(super) async fn history(args: &HistoryArgs, client: &Client) -> Result<(), CliError> {
+pub(super) async fn print_run_history(args: &HistoryArgs, client: &Client) -> Result<(), CliError> {
     let (mut output, mut table) =
         (BufferedStdout::new(), Table::new(["fire time", "outcome", "worker", "duration", "reason"]));
     let past = ScheduleClient::new(client).history(&args.name, args.limit).await?;
     let ended = past.iter().map(RunOutcomeJson::new).map(|ended| (ended.row_style(), ended));
     let pending = PendingRuns::load(client, Some(&args.name)).await?;
-    let open = pending.of_schedule(&args.name).into_iter();
+    let open = pending.runs_of_schedule(&args.name).into_iter();
     let open = open.map(|PendingRunJson { fire_time_ms, state }| {
         (
             RowStyle::Good,
@@ -166,12 +166,12 @@ pub(super) async fn history(args: &HistoryArgs, client: &Client) -> Result<(), C
                     ended.format_duration(),
                     text(&ended.reason),
                 ];
-                table.row(style, cells);
+                table.add_row(style, cells);
             }
         }
     }
     if args.output == OutputFormat::Table {
-        output.buffer().extend_from_slice(table.text(3..4).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(3..4).as_bytes());
     }
     output.flush().await?;
     report_undecodable(pending.undecodable.iter())

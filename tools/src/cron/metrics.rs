@@ -10,12 +10,12 @@ use sequor_client::{Client, KvError};
 use sequor_jobs::{ScheduleClient, ScheduleStatus};
 
 /// Serves `/metrics` until the future is dropped. Without a listener, it stays pending.
-pub(super) async fn serve(listener: Option<TcpListener>, client: Client) -> Infallible {
+pub(super) async fn serve_metrics(listener: Option<TcpListener>, client: Client) -> Infallible {
     let response = move |path: String| {
         let client = client.clone();
         async move {
             match &*path {
-                "/metrics" => match render(&client).await {
+                "/metrics" => match render_metrics(&client).await {
                     Ok(text) => HttpResponse::metrics(text),
                     Err(error) => HttpResponse::unavailable(format!("the cluster is unreachable: {error}")),
                 },
@@ -26,11 +26,11 @@ pub(super) async fn serve(listener: Option<TcpListener>, client: Client) -> Infa
     serve_http(listener, response).await
 }
 
-async fn render(client: &Client) -> Result<String, KvError> {
+async fn render_metrics(client: &Client) -> Result<String, KvError> {
     let (statuses, mut families) = (ScheduleClient::new(client).statuses().await?, MetricsBuilder::default());
     let mut gauge_per_schedule = |name, help, value: fn(&ScheduleStatus) -> Option<u64>| {
         let labelled = |it: &ScheduleStatus| Some(([("schedule", it.name.clone())], value(it)?));
-        families.gauge(name, help, statuses.items.iter().filter_map(labelled));
+        families.add_gauge(name, help, statuses.items.iter().filter_map(labelled));
     };
     gauge_per_schedule(
         "sequor_schedule_last_success_timestamp_seconds",
@@ -50,5 +50,5 @@ async fn render(client: &Client) -> Result<String, KvError> {
     gauge_per_schedule("sequor_schedule_paused", "Whether the schedule is paused.", |it| {
         Some(it.schedule.pause.is_some().into())
     });
-    Ok(families.text())
+    Ok(families.into_text())
 }

@@ -24,7 +24,7 @@ use sequor_cli_common::{
     terminal::{
         buffered_stdout,
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::{format_count, format_timestamp, time},
+        humanize::{format_count, format_elapsed, format_timestamp},
         sanitize::sanitize,
     },
 };
@@ -220,12 +220,12 @@ pub(crate) async fn run(args: CronArgs, global: &GlobalArgs) -> Result<(), CliEr
 async fn run_admin_command(command: CronCommand, client: &Client) -> Result<(), CliError> {
     let schedules = ScheduleClient::new(client);
     match command {
-        CronCommand::Add(args) => add(args, client).await,
-        CronCommand::List(args) => list_and_history::list(&args, client).await,
-        CronCommand::History(args) => list_and_history::history(&args, client).await,
+        CronCommand::Add(args) => add_schedule(args, client).await,
+        CronCommand::List(args) => list_and_history::list_schedules(&args, client).await,
+        CronCommand::History(args) => list_and_history::print_run_history(&args, client).await,
         CronCommand::Pause(args) => Ok(schedules.pause(&args.name).await?),
         CronCommand::Resume(args) => resume(args, client).await,
-        CronCommand::Cancel(args) => cancel(&args.name, client).await,
+        CronCommand::Cancel(args) => cancel_running_commands(&args.name, client).await,
         CronCommand::Resolve(args) => {
             Ok(schedules.resolve(&args.name, args.fire_time_ms, args.outcome.resolution(None)?).await?)
         }
@@ -238,7 +238,7 @@ async fn run_admin_command(command: CronCommand, client: &Client) -> Result<(), 
     }
 }
 
-async fn add(args: AddArgs, client: &Client) -> Result<(), CliError> {
+async fn add_schedule(args: AddArgs, client: &Client) -> Result<(), CliError> {
     let mut schedule = Schedule::new(args.when, args.command);
     schedule.zone = args.timezone;
     schedule.catch_up = match args.catch_up {
@@ -270,7 +270,7 @@ async fn add(args: AddArgs, client: &Client) -> Result<(), CliError> {
         CronExpr::tzdb_version()
     ))?;
     if let (CatchUpPolicy::All, Some(OverlapPolicy::Skip)) = (args.catch_up, args.overlap) {
-        cluster_wait_notice::notice(
+        cluster_wait_notice::print_wait_notice(
             "--catch-up all never skips a run: despite --overlap skip, each run waits for the previous one",
         );
     }
@@ -278,7 +278,7 @@ async fn add(args: AddArgs, client: &Client) -> Result<(), CliError> {
         warn_about_pending_runs(&schedules, &args.name).await?;
     }
     if !sequor_cli_common::schedules::pending_runs::has_worker(client).await? {
-        cluster_wait_notice::notice(
+        cluster_wait_notice::print_wait_notice(
             "no worker is running, so the schedule will not run. Start one on each machine that may run commands: \
              `sequor cron run --allow FILE`, where the file lists the allowed commands, or `sequor cron run \
              --allow-any`",
@@ -293,7 +293,7 @@ async fn warn_about_pending_runs(schedules: &ScheduleClient, name: &str) -> Resu
         schedules.pending_runs(Some(name)).await?.items.iter().filter(|run| run.worker.is_none()).count();
     if waiting > 0 {
         let name = sanitize(name);
-        cluster_wait_notice::notice(&format!(
+        cluster_wait_notice::print_wait_notice(&format!(
             "{} already pending will execute the new command as soon as a worker is free. To skip them, run `sequor \
              cron pause {name}` and then `sequor cron resume {name}`",
             format_count(waiting as u64, "run")
@@ -316,12 +316,14 @@ async fn resume(args: ResumeArgs, client: &Client) -> Result<(), CliError> {
 }
 
 /// Cancels the running commands of a schedule, and waits until they have exited.
-async fn cancel(name: &str, client: &Client) -> Result<(), CliError> {
+async fn cancel_running_commands(name: &str, client: &Client) -> Result<(), CliError> {
     let (schedules, deadline) = (ScheduleClient::new(client), Instant::now() + CANCEL_TIMEOUT);
     let running = schedules.cancel(name).await?;
     if running.is_empty() {
-        return Err(CliExitCode::Precondition
-            .because(format!("nothing was cancelled: schedule {} has no running command", sanitize(name))));
+        return Err(CliExitCode::Precondition.with_message(format!(
+            "nothing was cancelled: schedule {} has no running command",
+            sanitize(name)
+        )));
     }
     for due in running {
         let (at, worker) =
@@ -329,11 +331,11 @@ async fn cancel(name: &str, client: &Client) -> Result<(), CliError> {
         // Wait until the run is no longer attached to its worker's lease. No command outlives that lease.
         while let Some(lease) = schedules.lease_of(&due).await? {
             if Instant::now() > deadline {
-                return Err(CliExitCode::Unreachable.because(format!(
+                return Err(CliExitCode::Unreachable.with_message(format!(
                     "{worker} did not confirm within {} that the command of {} exited, and its lease {lease} is \
                      still alive. If the lease is no longer renewed, the command is stopped when it expires: see \
                      `sequor lease ttl {lease}`. Otherwise, check that worker's log",
-                    time(CANCEL_TIMEOUT),
+                    format_elapsed(CANCEL_TIMEOUT),
                     sanitize(name)
                 )));
             }

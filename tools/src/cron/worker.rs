@@ -16,7 +16,7 @@ use clap::ValueHint;
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
-    global_flags::{GlobalArgs, duration, session_ttl},
+    global_flags::{GlobalArgs, parse_duration, parse_session_ttl},
     signals::ShutdownSignalListener,
     terminal::{humanize::describe_clock_skew, output_queue},
 };
@@ -68,15 +68,15 @@ pub(super) struct RunArgs {
     allow_any: bool,
 
     /// Lease TTL: how long other workers wait if this machine or its connection fails. From 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = session_ttl)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_session_ttl)]
     ttl: Duration,
 
     /// How long a run waits for a worker whose allowlist permits its command. The run then expires.
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
     expire: Duration,
 
     /// How long a stopping worker waits for its commands. They are then asked to exit, and killed 10 s later.
-    #[arg(long, value_name = "TIME", default_value = "1min", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "1min", value_parser = parse_duration)]
     drain_timeout: Duration,
 
     /// Maximum number of concurrent commands on this machine. Further runs wait for a free slot or another worker.
@@ -108,7 +108,7 @@ impl RunArgs {
         if has_allowlist {
             return Ok(());
         }
-        Err(CliExitCode::Usage.because(
+        Err(CliExitCode::Usage.with_message(
             "specify which commands may run on this machine: `--allow FILE`, where the file has one command per \
              line, such as \"/usr/local/bin/report *\"; or `--allow-any`, to let every client that may add \
              schedules run \
@@ -131,8 +131,8 @@ pub(super) async fn run(args: RunArgs, client: Client, global: &GlobalArgs) -> R
         args,
     };
     let done = tokio::select! {
-        done = worker.work(global, &mut interruptions) => done,
-        never = metrics::serve(listener, client.clone()) => match never {},
+        done = worker.claim_and_execute_runs(global, &mut interruptions) => done,
+        never = metrics::serve_metrics(listener, client.clone()) => match never {},
     };
     // Closing the client releases the scheduler lock immediately.
     client.close_without_flush().await;
@@ -226,7 +226,7 @@ impl CronWorker {
     }
 
     /// Claims and executes allowed runs, with a new lease whenever one is lost. Returns on a signal or an ACL denial.
-    async fn work(
+    async fn claim_and_execute_runs(
         &self,
         global: &GlobalArgs,
         interruptions: &mut ShutdownSignalListener,
@@ -242,16 +242,16 @@ impl CronWorker {
                 _ = interruptions.next() => return Ok(()),
             };
             let supervisor = Supervisor::new(lease.validity(), rules, global);
-            let (commands, claimed, unclaimed_since) = Default::default();
+            let (command_tasks, claimed_runs, unclaimed_since) = Default::default();
             let session = WorkerSession {
                 worker: self,
                 lease: &lease,
                 supervisor: &supervisor,
-                commands,
-                claimed,
+                command_tasks,
+                claimed_runs,
                 unclaimed_since,
             };
-            let Err(failure) = supervisor.supervise(interruptions, session.work()).await;
+            let Err(failure) = supervisor.supervise(interruptions, session.claim_and_execute_runs()).await;
             supervisor.release_lease(lease.revoke()).await;
             match supervisor.stop_reason() {
                 Some(SupervisorStopReason::Lost) => {}
@@ -267,9 +267,9 @@ struct WorkerSession<'a> {
     worker: &'a CronWorker,
     lease: &'a Lease,
     supervisor: &'a Supervisor,
-    commands: JoinSet<()>,
+    command_tasks: JoinSet<()>,
     /// The schedule name and fire time of each task in `commands`.
-    claimed: HashMap<task::Id, (String, i64)>,
+    claimed_runs: HashMap<task::Id, (String, i64)>,
     /// The runs that this worker cannot claim, each with the time since which it has been unclaimed.
     unclaimed_since: BTreeMap<(String, i64), Instant>,
 }
@@ -277,7 +277,7 @@ struct WorkerSession<'a> {
 impl WorkerSession<'_> {
     /// Claims and executes runs, and acts as the scheduler when elected. Never returns: the supervisor drops this
     /// future after the last command has exited, so that scheduling continues while this worker shuts down.
-    async fn work(mut self) -> Result<Infallible, CliError> {
+    async fn claim_and_execute_runs(mut self) -> Result<Infallible, CliError> {
         let (worker, supervisor) = (self.worker, self.supervisor);
         let Err(rejection) = tokio::select! {
             rejected = worker.run_scheduler() => rejected,
@@ -300,19 +300,19 @@ impl WorkerSession<'_> {
     async fn watch_and_claim(&mut self) -> Result<Infallible, KvError> {
         let mut changes = self.worker.schedules.watch().await?;
         loop {
-            self.claim_pending().await?;
+            self.claim_pending_runs().await?;
             tokio::select! {
                 changed = wait_for_change(&mut changes) => changed?,
                 () = sleep(POLL_INTERVAL_MAX) => {}
-                Some(ended) = self.commands.join_next_with_id() => {
+                Some(ended) = self.command_tasks.join_next_with_id() => {
                     let (id, ()) = ended.unwrap_or_else(|error| resume_unwind(error.into_panic()));
-                    self.claimed.remove(&id);
+                    self.claimed_runs.remove(&id);
                 }
             }
         }
     }
 
-    async fn claim_pending(&mut self) -> Result<(), KvError> {
+    async fn claim_pending_runs(&mut self) -> Result<(), KvError> {
         let CronWorker { schedules, name, allowlist: allowed, .. } = self.worker;
         let Listing { items: open, undecodable } = schedules.next_runs().await?;
         undecodable.iter().for_each(|error| self.worker.log_once(error.to_string()));
@@ -336,7 +336,7 @@ impl WorkerSession<'_> {
                 // Later runs of a schedule wait for the first one.
             } else if let Some(slot) = self.supervisor.try_reserve_slot() {
                 if let Some(due) = schedules.claim(due, name, self.lease).await? {
-                    self.start(due, slot);
+                    self.start_run(due, slot);
                 }
             } else if self.supervisor.stop_reason().is_none()
                 && unclaimed.last().is_none_or(|(it, _)| it.name != due.name)
@@ -352,7 +352,7 @@ impl WorkerSession<'_> {
         let is_known =
             |(name, fire_time_ms): &(String, i64)| (name, *fire_time_ms) == (&due.name, due.fire_time_ms);
         if due.worker.as_ref() == Some(&self.worker.name)
-            && !self.claimed.values().any(is_known)
+            && !self.claimed_runs.values().any(is_known)
             && self.worker.schedules.lease_of(due).await? == Some(self.lease.id())
         {
             self.worker.schedules.abandon(due).await?;
@@ -360,7 +360,7 @@ impl WorkerSession<'_> {
         Ok(())
     }
 
-    fn start(&mut self, due: ScheduledRun, slot: CommandSlot) {
+    fn start_run(&mut self, due: ScheduledRun, slot: CommandSlot) {
         let run_key = (due.name.clone(), due.fire_time_ms);
         let attempt = self.worker.schedules.attempt(&due, self.lease);
         let job = ClaimedRun {
@@ -368,7 +368,7 @@ impl WorkerSession<'_> {
             schedules: self.worker.schedules.clone(),
             supervisor: self.supervisor.clone(),
         };
-        self.claimed.insert(self.commands.spawn(job.run(attempt, slot)).id(), run_key);
+        self.claimed_runs.insert(self.command_tasks.spawn(job.run(attempt, slot)).id(), run_key);
     }
 
     /// Reports to the cluster the runs that this worker cannot claim, once they have been unclaimed for

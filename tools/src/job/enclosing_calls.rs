@@ -11,10 +11,10 @@ use sequor_cli_common::{
 const ENV_VAR: &str = "SEQUOR_ENCLOSING_CALLS";
 
 /// Fails if this process runs inside `call`, such as `once NAME`.
-pub(super) fn reject_nested(call: &str) -> Result<(), CliError> {
+pub(super) fn reject_nested_call(call: &str) -> Result<(), CliError> {
     if env::var(ENV_VAR).is_ok_and(|all| all.lines().any(|outer| outer == call)) {
         return Err(CliExitCode::Usage
-            .because(format!("this call is nested inside `{}`, and would deadlock", sanitize(call))));
+            .with_message(format!("this call is nested inside `{}`, and would deadlock", sanitize(call))));
     }
     Ok(())
 }

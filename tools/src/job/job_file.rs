@@ -4,7 +4,7 @@ use std::{fs, path::Path, time::Duration};
 
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    global_flags::duration,
+    global_flags::parse_duration,
 };
 use sequor_jobs::{RetryOn, RetryOptions};
 use serde::{Deserialize, Deserializer, de::Error as _};
@@ -44,7 +44,7 @@ impl Step {
 }
 
 fn deserialize_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
-    duration(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
+    parse_duration(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
 }
 
 fn deserialize_retry_on<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<RetryOn>, D::Error> {
@@ -71,7 +71,7 @@ pub(super) struct Job {
 impl Job {
     /// Returns the names and commands of the selected steps as text. The text identifies the job: if it changes, the
     /// job counts as a different one.
-    pub(super) fn commands(&self, is_selected: impl Fn(&Step) -> bool) -> String {
+    pub(super) fn format_step_commands(&self, is_selected: impl Fn(&Step) -> bool) -> String {
         let steps = self.steps.iter().filter(|step| is_selected(step));
         steps.map(|step| format!("{:?}\n", (&step.name, &step.command))).collect()
     }
@@ -81,7 +81,7 @@ impl Job {
         let text = fs::read_to_string(path);
         let path = path.display();
         let invalid = |text: String, error: &(dyn std::error::Error + 'static)| {
-            CliExitCode::Usage.because(text).caused_by(error)
+            CliExitCode::Usage.with_message(text).caused_by(error)
         };
         let text = text.map_err(|error| invalid(format!("cannot read {path}"), &error))?;
         let job: Self = toml::from_str(&text)
@@ -94,13 +94,13 @@ impl Job {
     }
 
     /// Returns whether any step needs the result of `step`.
-    pub(super) fn is_needed(&self, step: &str) -> bool {
+    pub(super) fn is_result_needed(&self, step: &str) -> bool {
         self.steps.iter().any(|other| other.needs.iter().any(|need| need == step))
     }
 
     fn validate_and_sort(mut self) -> Result<Self, CliError> {
         let invalid = |step: &Step, problem: String| {
-            CliExitCode::Usage.because(format!("the step {:?} {problem}", step.name))
+            CliExitCode::Usage.with_message(format!("the step {:?} {problem}", step.name))
         };
         for (at, step) in self.steps.iter().enumerate() {
             if step.name.is_empty() || step.name.contains('\0') {
@@ -149,7 +149,7 @@ pub(super) fn result_env_var(step: &str) -> String {
 mod tests {
     use super::*;
 
-    fn job(text: &str) -> Result<Vec<String>, String> {
+    fn parse_step_order(text: &str) -> Result<Vec<String>, String> {
         let job: Job = toml::from_str(&format!("name = 'j'\n{text}")).map_err(|error| error.to_string())?;
         let job = job.validate_and_sort().map_err(|error| error.to_string())?;
         Ok(job.steps.into_iter().map(|step| step.name).collect())
@@ -159,27 +159,35 @@ mod tests {
     fn steps_are_sorted_after_their_dependencies() {
         let text = "[[step]]\nname = 'b'\ncommand = ['x']\nneeds = ['c']\n[[step]]\nname = 'c'\ncommand = ['x']\n\
              timeout = '5min'";
-        assert_eq!(job(text).unwrap(), ["c", "b"]);
+        assert_eq!(parse_step_order(text).unwrap(), ["c", "b"]);
     }
 
     #[test]
     fn invalid_job_files_are_rejected() {
         let step = |more: &str| format!("[[step]]\nname = 'a'\n{more}");
-        assert!(job(&step("command = []")).unwrap_err().contains("has no command"));
+        assert!(parse_step_order(&step("command = []")).unwrap_err().contains("has no command"));
         assert!(
-            job(&step("command = ['x']\nneeds = ['a']"))
+            parse_step_order(&step("command = ['x']\nneeds = ['a']"))
                 .unwrap_err()
                 .contains("is part of a dependency cycle")
         );
-        assert!(job(&step("command = ['x']\nneeds = ['b']")).unwrap_err().contains("not a step of this job"));
+        assert!(
+            parse_step_order(&step("command = ['x']\nneeds = ['b']"))
+                .unwrap_err()
+                .contains("not a step of this job")
+        );
         let alike = "[[step]]\nname = 'b-c'\ncommand = ['x']\n[[step]]\nname = 'b_c'\ncommand = ['x']\n";
         let both = alike.to_owned() + &step("command = ['x']\nneeds = ['b-c', 'b_c']");
-        assert!(job(&both).unwrap_err().contains("both be in SEQUOR_RESULT_B_C"));
-        assert!(job(&step("command = ['x']\nretries = 1")).unwrap_err().contains("needs `check`"));
+        assert!(parse_step_order(&both).unwrap_err().contains("both be in SEQUOR_RESULT_B_C"));
+        assert!(
+            parse_step_order(&step("command = ['x']\nretries = 1")).unwrap_err().contains("needs `check`")
+        );
         for safe in ["check = ['y']", "retry_on = 'any'", "retry_on = [75]"] {
-            job(&step(&format!("command = ['x']\nretries = 1\n{safe}"))).unwrap();
+            parse_step_order(&step(&format!("command = ['x']\nretries = 1\n{safe}"))).unwrap();
         }
-        assert!(job(&step("command = ['x']\nretry_on = [0]")).unwrap_err().contains("from 1 to 255"));
-        assert!(job(&step("command = ['x']\nretry = 3")).unwrap_err().contains("retry"));
+        assert!(
+            parse_step_order(&step("command = ['x']\nretry_on = [0]")).unwrap_err().contains("from 1 to 255")
+        );
+        assert!(parse_step_order(&step("command = ['x']\nretry = 3")).unwrap_err().contains("retry"));
     }
 }

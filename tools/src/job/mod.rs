@@ -152,13 +152,13 @@ pub(crate) async fn run(args: JobArgs, global: &GlobalArgs) -> Result<(), CliErr
     let client = connection::connect(global).await?;
     let mut output = BufferedStdout::new();
     match command {
-        JobCommand::Status(args) => status(&args, &client, &mut output).await?,
+        JobCommand::Status(args) => print_run_status(&args, &client, &mut output).await?,
         JobCommand::Why(args) => why(&args, &client, &mut output).await?,
-        JobCommand::History(args) => history(&args, &client, &mut output).await?,
+        JobCommand::History(args) => print_job_history(&args, &client, &mut output).await?,
         JobCommand::Cancel(name) => _ = find_run(&client, &name).await?.0.cancel().await?,
         JobCommand::DeleteHistory(args) => {
             let deleted = purge_runs(&client, &args.job, args.keep).await?;
-            output.line(&format!("deleted the history of {}", format_count(deleted, "run")));
+            output.push_line(&format!("deleted the history of {}", format_count(deleted, "run")));
         }
     }
     output.flush().await?;
@@ -168,8 +168,9 @@ pub(crate) async fn run(args: JobArgs, global: &GlobalArgs) -> Result<(), CliErr
 
 /// Returns how to invoke this program for the same cluster, for commands that the user copies.
 fn program_with_context(global: &GlobalArgs) -> String {
-    let context = global.context.as_deref().map(|path| format!(" --context {}", shell_quoting::quote(path)));
-    shell_quoting::program() + &context.unwrap_or_default()
+    let context =
+        global.context.as_deref().map(|path| format!(" --context {}", shell_quoting::quote_path(path)));
+    shell_quoting::program_invocation() + &context.unwrap_or_default()
 }
 
 /// Returns a handle to a run, and its history. Fails if the run does not exist.
@@ -178,12 +179,16 @@ async fn find_run(client: &Client, name: &RunName) -> Result<(JobRunHandle, Vec<
     let events = steps.history().await?;
     if events.is_empty() {
         let run = format!("run {} of {}", name.id, name.job);
-        return Err(CliExitCode::Precondition.because(format!("there is no {}", sanitize(&run))));
+        return Err(CliExitCode::Precondition.with_message(format!("there is no {}", sanitize(&run))));
     }
     Ok((steps, events))
 }
 
-async fn status(args: &ShowRunArgs, client: &Client, output: &mut BufferedStdout) -> Result<(), CliError> {
+async fn print_run_status(
+    args: &ShowRunArgs,
+    client: &Client,
+    output: &mut BufferedStdout,
+) -> Result<(), CliError> {
     let (run, _) = find_run(client, &args.name).await?;
     let mut table = Table::new(["step", "state", "since"]);
     for step in run.steps().await? {
@@ -194,7 +199,7 @@ async fn status(args: &ShowRunArgs, client: &Client, output: &mut BufferedStdout
         };
         match args.output {
             OutputFormat::Json => output.push_json(&StepJson::new(&step, run.result(&step.name).await?)),
-            OutputFormat::Table => table.row(
+            OutputFormat::Table => table.add_row(
                 style,
                 [sanitize(&step.name), sanitize(&describe_step(&step)), format_timestamp(step.at_ms)],
             ),
@@ -202,9 +207,9 @@ async fn status(args: &ShowRunArgs, client: &Client, output: &mut BufferedStdout
     }
 
     if args.output == OutputFormat::Table {
-        output.buffer().extend_from_slice(table.text(..0).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
         if let Some(worker) = run.worker().await? {
-            output.line(&format!("running on {}", sanitize(&worker)));
+            output.push_line(&format!("running on {}", sanitize(&worker)));
         }
     }
     Ok(())
@@ -226,7 +231,7 @@ async fn why(args: &ShowRunArgs, client: &Client, output: &mut BufferedStdout) -
             line += &format!(", with {} of its result truncated", format_count(row.truncated_bytes, "byte"));
         }
         line.extend(row.result.as_deref().map(result_preview));
-        output.line(&sanitize(&line));
+        output.push_line(&sanitize(&line));
     }
     Ok(())
 }
@@ -306,13 +311,17 @@ pub(crate) fn describe_run(run: &JobRunSummary) -> String {
     }
 }
 
-async fn history(args: &HistoryArgs, client: &Client, output: &mut BufferedStdout) -> Result<(), CliError> {
+async fn print_job_history(
+    args: &HistoryArgs,
+    client: &Client,
+    output: &mut BufferedStdout,
+) -> Result<(), CliError> {
     let mut runs = runs(client, args.job.as_deref()).await?;
     if let Some(job) = &args.job
         && runs.is_empty()
     {
         return Err(
-            CliExitCode::Precondition.because(format!("there is no run of the job {}", sanitize(job)))
+            CliExitCode::Precondition.with_message(format!("there is no run of the job {}", sanitize(job)))
         );
     }
     if args.job.is_none() {
@@ -328,10 +337,10 @@ async fn history(args: &HistoryArgs, client: &Client, output: &mut BufferedStdou
             continue;
         }
         let tone = if run.is_stalled() { RowStyle::Bad } else { RowStyle::Plain };
-        table.row(tone, [sanitize(job), sanitize(id), format_timestamp(*at_ms), sanitize(&state)]);
+        table.add_row(tone, [sanitize(job), sanitize(id), format_timestamp(*at_ms), sanitize(&state)]);
     }
     if args.output == OutputFormat::Table {
-        output.buffer().extend_from_slice(table.text(..0).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
     }
     Ok(())
 }

@@ -10,25 +10,25 @@ const DRAIN_BYTES_MAX: usize = 1 << 20;
 pub(super) struct OutputTail {
     pub(super) bytes: Vec<u8>,
     /// Number of bytes dropped from the start.
-    pub(super) dropped: u64,
+    pub(super) dropped_bytes: u64,
     /// Number of bytes to keep. The buffer may hold more until [`OutputTail::truncate_front`] is called.
     max_bytes: usize,
 }
 
 impl OutputTail {
     pub(super) fn new(max_bytes: usize) -> Self {
-        Self { bytes: Vec::new(), dropped: 0, max_bytes }
+        Self { bytes: Vec::new(), dropped_bytes: 0, max_bytes }
     }
 
     /// Drops all but the last `max_bytes` bytes.
     pub(super) fn truncate_front(&mut self, max_bytes: usize) {
         let before = self.bytes.len().saturating_sub(max_bytes);
         self.bytes.drain(..before);
-        self.dropped += before as u64;
+        self.dropped_bytes += before as u64;
     }
 
     /// Reads the next chunk. Returns `None` at EOF. Cancel safe.
-    pub(super) async fn read(&mut self, stdout: &mut ChildStdout) -> Option<&[u8]> {
+    pub(super) async fn read_chunk(&mut self, stdout: &mut ChildStdout) -> Option<&[u8]> {
         if self.bytes.len() > 2 * self.max_bytes {
             self.truncate_front(self.max_bytes);
         }

@@ -10,14 +10,14 @@ use clap::ValueHint;
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
-    global_flags::{GlobalArgs, session_ttl},
+    global_flags::{GlobalArgs, parse_session_ttl},
     signals::ShutdownSignalListener,
     terminal::{
         buffered_stdout,
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::time,
+        humanize::format_elapsed,
         sanitize::sanitize,
-        shell_quoting::{quote, quote_word},
+        shell_quoting::{quote_path, quote_word},
     },
 };
 use sequor_client::{LockError, protocol::Revision};
@@ -27,7 +27,7 @@ use sequor_jobs::{
 use tokio::time::timeout;
 
 use super::{
-    enclosing_calls::{enclosing_variable, reject_nested},
+    enclosing_calls::{enclosing_variable, reject_nested_call},
     job_file::{Job, Step, result_env_var},
     program_with_context,
     task_executor::{OutputMode, TAIL_BYTES, TaskEnd, TaskExecutor},
@@ -70,7 +70,7 @@ pub(super) struct RunArgs {
     wait: WaitArgs,
 
     /// Lock TTL: how long other runners wait if this machine or its connection fails. From 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_session_ttl)]
     ttl: Duration,
 }
 
@@ -82,7 +82,7 @@ fn parse_resolution(text: &str) -> Result<(String, ResolutionArg), String> {
     }
 }
 
-fn call_name(job: &Job, args: &RunArgs) -> String {
+fn enclosing_call_name(job: &Job, args: &RunArgs) -> String {
     format!("run {}/{}", job.name, args.id.as_deref().unwrap_or(DEFAULT_RUN_ID))
 }
 
@@ -92,11 +92,11 @@ fn print_line(text: &str) -> Result<(), CliError> {
 
 pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let job = Job::read(args.file.as_deref().expect("clap requires FILE"))?;
-    reject_nested(&call_name(&job, &args))?;
+    reject_nested_call(&enclosing_call_name(&job, &args))?;
     let client = connection::connect(global).await?;
     let mut interruptions = ShutdownSignalListener::listen()?;
     let steps = JobRunHandle::new(&client, &job.name, args.id.as_deref().unwrap_or(DEFAULT_RUN_ID))
-        .wait(args.wait.time());
+        .wait(args.wait.max_wait());
     // Clear an earlier cancellation. From here on, a cancellation applies to this invocation.
     steps.resume().await?;
     let resolved_revision = revision_to_resolve(&args, &steps).await?;
@@ -116,15 +116,18 @@ pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), Cl
         };
         let supervisor = Supervisor::new(run.validity(), STOP_ON_SIGNAL, global);
         let runner = JobRunner { job: &job, args: &args, global, run: &run, supervisor: &supervisor };
-        let done = supervisor.supervise(&mut interruptions, Box::pin(runner.work(resolved_revision))).await;
+        let done =
+            supervisor.supervise(&mut interruptions, Box::pin(runner.run_job(resolved_revision))).await;
         supervisor.release_lease(run.release()).await;
         match (done, supervisor.stop_reason()) {
             (Err(failure), None | Some(SupervisorStopReason::Lost))
                 if is_lock_lost(&failure, &supervisor) => {}
-            (Err(failure), Some(_)) if is_lock_lost(&failure, &supervisor) => break Err(supervisor.failure()),
+            (Err(failure), Some(_)) if is_lock_lost(&failure, &supervisor) => {
+                break Err(supervisor.stop_error());
+            }
             (done, _) => break done,
         }
-        buffered_stdout::notice(
+        buffered_stdout::print_notice(
             "sequor run",
             "this runner lost its lock, and another runner may resume the run. Any running step was stopped, and \
              its outcome is unknown. This runner continues when it can",
@@ -149,14 +152,14 @@ async fn revision_to_resolve(args: &RunArgs, steps: &JobRunHandle) -> Result<Opt
 }
 
 fn log(text: &str) {
-    buffered_stdout::notice("sequor run", &sanitize(text));
+    buffered_stdout::print_notice("sequor run", &sanitize(text));
 }
 
 /// Returns whether the run failed only because this runner lost its lock.
 fn is_lock_lost(failure: &CliError, supervisor: &Supervisor) -> bool {
     match failure {
         CliError::Message { exit: CliExitCode::Unreachable, .. } => supervisor.stop_reason().is_some(),
-        failure => *failure == supervisor::lock_lost() || *failure == LockError::Lost.into(),
+        failure => *failure == supervisor::lock_lost_error() || *failure == LockError::Lost.into(),
     }
 }
 
@@ -172,13 +175,13 @@ struct JobRunner<'a> {
 impl JobRunner<'_> {
     /// Runs the job. `resolved_revision` is the revision of the last event of the step that `--resolve` names, as read
     /// before waiting for the lock.
-    async fn work(&self, resolved_revision: Option<Revision>) -> Result<(), CliError> {
+    async fn run_job(&self, resolved_revision: Option<Revision>) -> Result<(), CliError> {
         let args = self.args;
         let mut tasks = self.run.handle().steps().await?;
         let find = |step: &str| tasks.iter().find(|task| task.name == step);
         match &args.resolve {
             Some((step, _)) if find(step).map(|task| task.revision) != resolved_revision => {
-                return Err(CliExitCode::Precondition.because(format!(
+                return Err(CliExitCode::Precondition.with_message(format!(
                     "nothing was done: another runner continued the step {step} while this one was waiting. Check \
                      with `sequor run status` whether it still needs --resolve"
                 )));
@@ -193,7 +196,7 @@ impl JobRunner<'_> {
         let job = self.job;
         tasks.retain(|task| !matches!(task.state, TaskState::Failed(_)));
         if let Some(removed) = tasks.iter().map(|task| &task.name).find(|name| !job.has_step(name)) {
-            return Err(CliExitCode::Precondition.because(format!(
+            return Err(CliExitCode::Precondition.with_message(format!(
                 "this run has started the step {removed}, which is no longer in the job file. If the step was \
                  renamed, restore its old name, so that it does not run twice. If the step was removed on purpose, \
                  pass `--resolve {removed}=again`"
@@ -206,12 +209,12 @@ impl JobRunner<'_> {
             }
             if self.run.handle().is_cancelled().await? {
                 return Err(
-                    CliExitCode::Precondition.because("this run was cancelled; run it again to resume")
+                    CliExitCode::Precondition.with_message("this run was cancelled; run it again to resume")
                 );
             }
             self.run_step(step).await?;
         }
-        Ok(self.run.complete(job.commands(|_| true).as_bytes()).await?)
+        Ok(self.run.complete(job.format_step_commands(|_| true).as_bytes()).await?)
     }
 
     /// Fails if the run is already complete and the user probably meant to start a different run.
@@ -219,15 +222,17 @@ impl JobRunner<'_> {
         let Self { job, args, run, .. } = self;
         let is_done = |step: &Step| is_done(tasks, step);
         if args.id.is_none() && job.steps.iter().all(is_done) {
-            return Err(CliExitCode::Precondition.because(format!(
+            return Err(CliExitCode::Precondition.with_message(format!(
                 "nothing was done: run {DEFAULT_RUN_ID} of {} is complete, and no run id was given. Pass `--id`, \
                  for example --id \"$(date +%F)\" for one run per day",
                 job.name
             )));
         }
         // Compare only the steps that are done, because steps may have been added to the file since the run completed.
-        if args.resolve.is_none() && !run.handle().matches_content(job.commands(is_done).as_bytes()).await? {
-            return Err(CliExitCode::Precondition.because(format!(
+        if args.resolve.is_none()
+            && !run.handle().matches_content(job.format_step_commands(is_done).as_bytes()).await?
+        {
+            return Err(CliExitCode::Precondition.with_message(format!(
                 "nothing was done: this run of {} completed with different commands. Give a different job another \
                  name, or a different run another --id",
                 job.name
@@ -245,19 +250,19 @@ impl JobRunner<'_> {
     ) -> Result<(), CliError> {
         // Accept the resolution only for a step that still needs one, so that repeating the same command line does not
         // execute the step twice.
-        let is_needed = self.job.is_needed(step);
+        let is_needed = self.job.is_result_needed(step);
         let is_unresolved = match self.run.handle().result(step).await? {
             None => task.is_some(),
             Some(result) if is_needed => !result.is_complete,
             Some(_) => resolution == ResolutionArg::Again && !self.job.has_step(step),
         };
         if !is_unresolved {
-            return Err(CliExitCode::Precondition.because(format!(
+            return Err(CliExitCode::Precondition.with_message(format!(
                 "nothing was done: the step {step} was not started, or is already done. Omit --resolve"
             )));
         }
         if is_needed && resolution == ResolutionArg::Done && self.args.result.is_none() {
-            return Err(CliExitCode::Precondition.because(format!(
+            return Err(CliExitCode::Precondition.with_message(format!(
                 "another step needs the result of {step}: pass `--result FILE` with the output of {step}"
             )));
         }
@@ -271,7 +276,8 @@ impl JobRunner<'_> {
         let retry = step.retry_options()?;
         let mut attempt = self.run.attempt(name, retry.policy())?;
         let timeout = step.timeout.into_iter().chain(self.args.supervision.timeout).min();
-        let stored_bytes_max = if self.job.is_needed(name) { CHUNKED_VALUE_BYTES_MAX } else { TAIL_BYTES };
+        let stored_bytes_max =
+            if self.job.is_result_needed(name) { CHUNKED_VALUE_BYTES_MAX } else { TAIL_BYTES };
         let executor = TaskExecutor {
             name,
             log,
@@ -283,7 +289,7 @@ impl JobRunner<'_> {
             },
             output: OutputMode::Captured(stored_bytes_max),
             environment: vec![
-                enclosing_variable(&call_name(self.job, self.args)),
+                enclosing_variable(&enclosing_call_name(self.job, self.args)),
                 ("SEQUOR_STEP", name.clone()),
                 ("SEQUOR_STEP_TOKEN", attempt.token().to_string()),
             ],
@@ -294,18 +300,20 @@ impl JobRunner<'_> {
 
         let started_at = Instant::now();
         match executor.execute(&mut attempt, &mut self.supervisor.reserve_slot()?).await? {
-            TaskEnd::Succeeded(_) => print_line(&format!("{name}  done in {}", time(started_at.elapsed()))),
+            TaskEnd::Succeeded(_) => {
+                print_line(&format!("{name}  done in {}", format_elapsed(started_at.elapsed())))
+            }
             TaskEnd::FoundDone(output) if output.finished_earlier_ms.is_some() => {
                 print_line(&format!("{name}  already done"))
             }
             TaskEnd::FoundDone(_) => print_line(&format!("{name}  done according to its check")),
-            TaskEnd::Stopped => Err(self.supervisor.failure()),
-            _ if self.supervisor.stop_reason().is_some() => Err(self.supervisor.failure()),
-            TaskEnd::Failed(failure) => Err(CliExitCode::Error.because(format!(
+            TaskEnd::Stopped => Err(self.supervisor.stop_error()),
+            _ if self.supervisor.stop_reason().is_some() => Err(self.supervisor.stop_error()),
+            TaskEnd::Failed(failure) => Err(CliExitCode::Error.with_message(format!(
                 "the step {name} failed: {}. Run the job again to resume it",
                 failure.reason
             ))),
-            TaskEnd::Unknown(outcome, _) => Err(self.unknown_outcome(name, *outcome)),
+            TaskEnd::Unknown(outcome, _) => Err(self.unknown_outcome_error(name, *outcome)),
         }
     }
 
@@ -327,7 +335,7 @@ impl JobRunner<'_> {
                 _ if result.bytes.is_empty() => "it was purged, or exceeded a quota".to_owned(),
                 _ => "no step needed it when it ran".to_owned(),
             };
-            return Err(CliExitCode::Error.because(format!(
+            return Err(CliExitCode::Error.with_message(format!(
                 "step {need} is done, and step {} needs its result, but the result was truncated: {cause}. If {need} \
                  can safely run again, pass `--resolve {need}=again`. Otherwise pass `--resolve {need}=done --result \
                  FILE`",
@@ -338,11 +346,12 @@ impl JobRunner<'_> {
     }
 
     /// Returns the error for a step whose outcome is unknown, with the commands that resume the run.
-    fn unknown_outcome(&self, step: &str, mut outcome: UnknownOutcome) -> CliError {
-        let file = quote(self.args.file.as_deref().expect("clap requires FILE"));
+    fn unknown_outcome_error(&self, step: &str, mut outcome: UnknownOutcome) -> CliError {
+        let file = quote_path(self.args.file.as_deref().expect("clap requires FILE"));
         let id = self.args.id.as_ref().map(|id| format!(" --id={}", quote_word(id))).unwrap_or_default();
         outcome.resolve_arguments = format!("run {file}{id} --resolve {}=", quote_word(step));
-        CliExitCode::Precondition.because(sanitize(&outcome.describe(&program_with_context(self.global))))
+        CliExitCode::Precondition
+            .with_message(sanitize(&outcome.describe(&program_with_context(self.global))))
     }
 }
 

@@ -13,9 +13,9 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Shared};
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode, ErrorContext as _, cannot},
+    exit_codes::{CliError, CliExitCode, ErrorContext as _, cannot_error},
     terminal::{
-        humanize::time,
+        humanize::format_elapsed,
         output_queue::{self, StdStream},
     },
 };
@@ -29,7 +29,7 @@ use tokio::{process::ChildStdout, time::sleep};
 use super::output_tail::OutputTail;
 use crate::supervisor::{
     CommandArgs, CommandExit, CommandSlot, OutputForwarder, OutputPipes, SupervisedCommand, Supervisor,
-    is_executable, last_line, lock_lost, open_pseudo_terminal, signal_from_exit_code,
+    is_executable, last_line, lock_lost_error, open_pseudo_terminal, signal_from_exit_code,
 };
 
 /// Maximum number of output bytes that `sequor once` stores for later calls.
@@ -112,7 +112,7 @@ impl TaskExecutor<'_> {
                         None => format!("the check of {} reports not done. Checking again", self.name),
                     };
                     let wait = async {
-                        (self.log)(&format!("{reason} in {}", time(rest)));
+                        (self.log)(&format!("{reason} in {}", format_elapsed(rest)));
                         sleep(rest).await;
                     };
                     tokio::select! {
@@ -176,7 +176,7 @@ impl TaskExecutor<'_> {
             // their progress.
             Ok(CommandExit::Code(..=128)) if self.supervisor.has_forwarded_signal() => {
                 let reason = "a signal arrived before all of its processes had exited".to_owned();
-                failed(reason, self.supervisor.failure(), false)
+                failed(reason, self.supervisor.stop_error(), false)
             }
             Ok(CommandExit::Code(0)) => return Ok(process),
             Ok(CommandExit::Code(code @ (126 | 127))) if is_missing => {
@@ -187,11 +187,14 @@ impl TaskExecutor<'_> {
                 CliError::Code(*code),
                 self.retry.is_safe_exit_code(*code),
             ),
-            Ok(CommandExit::TimedOut) => {
-                stopped(format!("it timed out after {}", time(self.supervision.timeout.unwrap_or_default())))
-            }
+            Ok(CommandExit::TimedOut) => stopped(format!(
+                "it timed out after {}",
+                format_elapsed(self.supervision.timeout.unwrap_or_default())
+            )),
             Ok(CommandExit::Cancelled) => stopped("a user cancelled it".to_owned()),
-            Err(error) if *error == lock_lost() => stopped("its lock was not renewed in time".to_owned()),
+            Err(error) if *error == lock_lost_error() => {
+                stopped("its lock was not renewed in time".to_owned())
+            }
             Err(_) => stopped("its worker was stopped".to_owned()),
         })
     }
@@ -251,7 +254,7 @@ impl TaskExecutor<'_> {
         let mut stdout = OutputTail::new(self.stored_bytes_max());
         let read = async {
             while let Some(pipe) = &mut pipe
-                && let Some(chunk) = stdout.read(pipe).await
+                && let Some(chunk) = stdout.read_chunk(pipe).await
             {
                 if output == OutputMode::Attached && passed_through.is_ok() {
                     StdStream::Out.push(chunk);
@@ -322,11 +325,11 @@ impl TaskExecutor<'_> {
         stdout.truncate_front(self.stored_bytes_max());
         match self.output {
             OutputMode::Logged => TaskResult::Absent,
-            _ if stdout.dropped == 0 => TaskResult::Value(stdout.bytes.into()),
+            _ if stdout.dropped_bytes == 0 => TaskResult::Value(stdout.bytes.into()),
             OutputMode::Attached => TaskResult::Discarded,
             OutputMode::Captured(_) => {
                 stdout.truncate_front(TAIL_BYTES);
-                TaskResult::Tail { bytes: stdout.bytes.into(), truncated_bytes: stdout.dropped }
+                TaskResult::Tail { bytes: stdout.bytes.into(), truncated_bytes: stdout.dropped_bytes }
             }
         }
     }
@@ -340,7 +343,7 @@ fn start(
     slot: &mut CommandSlot,
 ) -> Result<OutputPipes, CliError> {
     if output != OutputMode::Attached {
-        return slot.start(command.unattended().stdout(Stdio::piped()));
+        return slot.start(command.detach_from_terminal().stdout(Stdio::piped()));
     }
 
     // Without a free pseudo-terminal, a pipe still delivers all output.
@@ -348,6 +351,6 @@ fn start(
     else {
         return slot.start(command.stdout(Stdio::piped()));
     };
-    let reader = ChildStdout::from_std(reader.into()).map_err(cannot("read a pseudo-terminal"))?;
+    let reader = ChildStdout::from_std(reader.into()).map_err(cannot_error("read a pseudo-terminal"))?;
     Ok(OutputPipes { stdout: Some(reader), ..slot.start(command.stdout(writer))? })
 }

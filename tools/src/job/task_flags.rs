@@ -5,7 +5,7 @@ use std::{fs, path::Path, time::Duration};
 use clap::ValueEnum;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
-    global_flags::duration,
+    global_flags::parse_duration,
 };
 use sequor_jobs::{RetryOn, RetryOptions, TaskResolution};
 
@@ -20,7 +20,7 @@ pub(crate) struct RetryArgs {
 
     /// How long after a failed attempt its effect can still arrive. The command runs again only if --check reports not
     /// done after this time. Default: 30s.
-    #[arg(long, value_name = "TIME", value_parser = duration, requires = "check")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "check")]
     pub(super) grace: Option<Duration>,
 
     /// Exit codes that mean that the command had no effect, such as 75 or 6,7. `any` declares the command safe to
@@ -33,7 +33,7 @@ pub(crate) struct RetryArgs {
     pub(super) retries: u32,
 
     /// Delay before the first retry. It doubles with each retry, up to 1h. Default: 1s.
-    #[arg(long, value_name = "TIME", value_parser = duration, requires = "retries")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "retries")]
     pub(super) backoff: Option<Duration>,
 }
 
@@ -47,7 +47,7 @@ impl RetryArgs {
         options.retries = self.retries;
         options.backoff = self.backoff.unwrap_or(options.backoff);
 
-        options.validate().map_err(|error| CliExitCode::Usage.because(error.to_string()))?;
+        options.validate().map_err(|error| CliExitCode::Usage.with_message(error.to_string()))?;
         Ok(options)
     }
 }
@@ -65,7 +65,7 @@ impl ResolutionArg {
         match self {
             Self::Done => Ok(TaskResolution::Done(result.map(read).transpose()?.map(Into::into))),
             Self::Again if result.is_some() => {
-                Err(CliExitCode::Usage.because("--result requires the outcome `done`"))
+                Err(CliExitCode::Usage.with_message("--result requires the outcome `done`"))
             }
             Self::Again => Ok(TaskResolution::Again),
         }

@@ -8,14 +8,14 @@ use clap::{
 };
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    global_flags::{OutputFormat, duration, lease_ttl, number},
+    global_flags::{OutputFormat, parse_duration, parse_lease_ttl, parse_number},
 };
 use sequor_client::{
     KeyRange, Kv, KvError,
     protocol::{Offset, ReadConsistency, Revision},
 };
 
-use super::{input::bytes, txn_script};
+use super::{input::arg_to_bytes, txn_script};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -72,7 +72,7 @@ Examples:
   sequor kv get config/mode --stale                   from any broker, even without a leader
   sequor kv get picture -o raw > picture.png          byte for byte, without a newline
   sequor kv get config/mode -o json | jq .modified    the revision that wrote the value")]
-    #[command(group = KeyOrPrefixArgs::required())]
+    #[command(group = KeyOrPrefixArgs::required_arg_group())]
     Get {
         #[command(flatten)]
         keys: KeyOrPrefixArgs,
@@ -148,7 +148,7 @@ Examples:
         #[command(flatten)]
         pair: KeyValueArgs,
         /// The revision that wrote the current value: `modified` in `sequor kv get -o json`.
-        #[arg(long, value_parser = number)]
+        #[arg(long, value_parser = parse_number)]
         revision: u64,
         #[command(flatten)]
         output: OutputArgs,
@@ -204,7 +204,7 @@ Examples:
 Examples:
   sequor kv del config/mode
   sequor kv del --prefix jobs/old/")]
-    #[command(group = KeyOrPrefixArgs::required())]
+    #[command(group = KeyOrPrefixArgs::required_arg_group())]
     Del {
         #[command(flatten)]
         keys: KeyOrPrefixArgs,
@@ -246,7 +246,7 @@ Examples:
         #[command(flatten)]
         keys: KeyOrPrefixArgs,
         /// Start at this revision. Default: only new changes.
-        #[arg(long, value_name = "REVISION", value_parser = number)]
+        #[arg(long, value_name = "REVISION", value_parser = parse_number)]
         from: Option<u64>,
         /// Print the current values first.
         #[arg(long, conflicts_with = "from")]
@@ -255,7 +255,7 @@ Examples:
         #[arg(long)]
         previous: bool,
         /// Exit after N changes.
-        #[arg(short = 'n', long, value_name = "N", value_parser = number)]
+        #[arg(short = 'n', long, value_name = "N", value_parser = parse_number)]
         count: Option<u64>,
         /// Output format.
         #[arg(short, long, default_value = "text")]
@@ -270,7 +270,7 @@ Examples:
   sequor kv compact 1000")]
     Compact {
         /// The oldest revision that stays readable.
-        #[arg(value_parser = number)]
+        #[arg(value_parser = parse_number)]
         revision: u64,
     },
     /// Set or print how long old revisions stay readable.
@@ -283,7 +283,7 @@ Examples:
   sequor kv retain 7days")]
     Retain {
         /// Retention time, such as 90min or 7days. A bare number means seconds. Default: print the current setting.
-        #[arg(value_parser = duration)]
+        #[arg(value_parser = parse_duration)]
         time: Option<Duration>,
     },
     /// Run a transaction: compare, read, write and append atomically.
@@ -320,7 +320,7 @@ pub(super) struct KeyOrPrefixArgs {
 
 impl KeyOrPrefixArgs {
     /// Returns the group for a command that needs a key or a prefix.
-    fn required() -> ArgGroup {
+    fn required_arg_group() -> ArgGroup {
         ArgGroup::new("keys").args(["key", "prefix"]).multiple(true).required(true)
     }
 
@@ -328,17 +328,16 @@ impl KeyOrPrefixArgs {
     ///
     /// # Errors
     /// Fails if the key is empty, or if `--prefix` does not have exactly one prefix.
-    pub(super) fn select(self) -> Result<KeyRange, CliError> {
+    pub(super) fn into_key_range(self) -> Result<KeyRange, CliError> {
         match (self.key, self.prefix) {
             (None, None) => Ok(KeyRange::all()),
-            (Some(key), None) if key.is_empty() => Err(CliExitCode::Usage.because(EMPTY_KEY)),
-            (Some(key), None) => Ok(KeyRange::One(bytes(key))),
+            (Some(key), None) if key.is_empty() => Err(CliExitCode::Usage.with_message(EMPTY_KEY)),
+            (Some(key), None) => Ok(KeyRange::One(arg_to_bytes(key))),
             (key, Some(prefixes)) => {
                 match <[_; 1]>::try_from(prefixes.into_iter().chain(key).collect::<Vec<_>>()) {
-                    Ok([prefix]) => Ok(KeyRange::prefix(bytes(prefix))),
-                    Err(_none_or_several) => {
-                        Err(CliExitCode::Usage.because("--prefix needs exactly one prefix, and no other key"))
-                    }
+                    Ok([prefix]) => Ok(KeyRange::prefix(arg_to_bytes(prefix))),
+                    Err(_none_or_several) => Err(CliExitCode::Usage
+                        .with_message("--prefix needs exactly one prefix, and no other key")),
                 }
             }
         }
@@ -360,11 +359,11 @@ pub(super) struct KeyValueArgs {
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct ReadArgs {
     /// Read at this revision. Default: the current revision.
-    #[arg(long, value_name = "REVISION", value_parser = number)]
+    #[arg(long, value_name = "REVISION", value_parser = parse_number)]
     pub(super) at: Option<u64>,
     /// Read at the revision that was current when the record at this offset was written. The end offset means the
     /// current revision.
-    #[arg(long, value_name = "OFFSET", value_parser = number, conflicts_with = "at")]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_number, conflicts_with = "at")]
     pub(super) at_offset: Option<u64>,
     /// Read from any broker, even without a leader. The result may be stale.
     #[arg(long, conflicts_with = "at_offset")]
@@ -373,7 +372,7 @@ pub(super) struct ReadArgs {
 
 impl ReadArgs {
     /// Returns a handle with the requested read consistency, and the revision to read at.
-    pub(super) async fn resolve(self, kv: &Kv) -> Result<(Kv, Option<Revision>), KvError> {
+    pub(super) async fn resolve_kv_and_revision(self, kv: &Kv) -> Result<(Kv, Option<Revision>), KvError> {
         let at = match self.at_offset {
             Some(offset) => Some(kv.revision_at(Offset(offset)).await?),
             None => self.at.map(Revision),
@@ -388,10 +387,10 @@ impl ReadArgs {
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct ExpiryArgs {
     /// Delete the key after this time, from 500ms to 10years.
-    #[arg(long, value_name = "TIME", value_parser = lease_ttl)]
+    #[arg(long, value_name = "TIME", value_parser = parse_lease_ttl)]
     pub(super) ttl: Option<Duration>,
     /// Attach the key to this lease, so that it is deleted when the lease ends: see `sequor lease`.
-    #[arg(long, value_name = "N", value_parser = number, conflicts_with = "ttl")]
+    #[arg(long, value_name = "N", value_parser = parse_number, conflicts_with = "ttl")]
     pub(super) lease: Option<u64>,
 }
 

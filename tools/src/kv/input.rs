@@ -18,13 +18,13 @@ use sequor_client::protocol::limits::KV_BYTES_MAX;
 /// Maximum size of a transaction's text in bytes, including comments. Far more than any transaction needs.
 pub(super) const SCRIPT_BYTES_MAX: usize = 16 << 20;
 
-pub(super) fn bytes(arg: OsString) -> Bytes {
+pub(super) fn arg_to_bytes(arg: OsString) -> Bytes {
     arg.into_vec().into()
 }
 
 /// Returns the bytes of the argument, or reads stdin if the argument is `-`.
 pub(super) fn read_value(arg: OsString) -> Result<Bytes, CliError> {
-    if arg == "-" { read_input(None, KV_BYTES_MAX) } else { Ok(bytes(arg)) }
+    if arg == "-" { read_input(None, KV_BYTES_MAX) } else { Ok(arg_to_bytes(arg)) }
 }
 
 /// Reads a whole file, or stdin if `file` is `None`. Fails if it is larger than `bytes_max`.
@@ -39,7 +39,7 @@ pub(super) fn read_input(file: Option<&Path>, bytes_max: usize) -> Result<Bytes,
     if read.len() > bytes_max {
         let from = input_name(file);
         let text = format!("nothing was written: {from} has more than {bytes_max} bytes");
-        return Err(CliExitCode::Usage.because(text));
+        return Err(CliExitCode::Usage.with_message(text));
     }
     Ok(read.into())
 }

@@ -22,7 +22,7 @@ use sequor_cli_common::{
     global_flags::{GlobalArgs, OutputFormat},
     terminal::{
         buffered_stdout::{BufferedStdout, StdoutCloseWatcher},
-        cluster_wait_notice::{self, WaitNoticeDelay, notice},
+        cluster_wait_notice::{self, WaitNoticeDelay, print_wait_notice},
         sanitize::sanitize,
         table::{RowStyle, Table},
     },
@@ -38,9 +38,10 @@ use tokio::time::timeout;
 pub(crate) use self::args::KvArgs;
 use self::{
     args::{ExpiryArgs, KvCommand, LineFormat, ReadArgs, ValueFormat},
-    input::{SCRIPT_BYTES_MAX, bytes, input_name, read_input, read_value},
+    input::{SCRIPT_BYTES_MAX, arg_to_bytes, input_name, read_input, read_value},
     output_format::{
-        KeyValueJson, TxnResultJson, WatchEventJson, describe_found, format_change, printable, truncate,
+        KeyValueJson, TxnResultJson, WatchEventJson, describe_current_value, format_change,
+        to_printable_text, truncate,
     },
     txn_script::TxnScript,
 };
@@ -74,32 +75,32 @@ impl KvCommand {
     fn prepare(self) -> Result<PreparedCommand, CliError> {
         Ok(match self {
             Self::Put { pair, life, output } => PreparedCommand::Write(
-                KeyWrite::Put(bytes(pair.key), read_value(pair.value)?, life),
+                KeyWrite::Put(arg_to_bytes(pair.key), read_value(pair.value)?, life),
                 output.output,
             ),
             Self::Create { pair, output } => PreparedCommand::Write(
-                KeyWrite::Create(bytes(pair.key), read_value(pair.value)?),
+                KeyWrite::Create(arg_to_bytes(pair.key), read_value(pair.value)?),
                 output.output,
             ),
             Self::Update { pair, revision, output } => PreparedCommand::Write(
-                KeyWrite::Update(bytes(pair.key), read_value(pair.value)?, Revision(revision)),
+                KeyWrite::Update(arg_to_bytes(pair.key), read_value(pair.value)?, Revision(revision)),
                 output.output,
             ),
             Self::Cas { key, expected, new, absent, output } => {
                 let write = match (expected, new.or(absent)) {
                     (Some(expected), Some(new)) => {
-                        KeyWrite::Cas(bytes(key), bytes(expected), read_value(new)?)
+                        KeyWrite::Cas(arg_to_bytes(key), arg_to_bytes(expected), read_value(new)?)
                     }
-                    (_, new) => KeyWrite::Create(bytes(key), read_value(new.unwrap_or_default())?),
+                    (_, new) => KeyWrite::Create(arg_to_bytes(key), read_value(new.unwrap_or_default())?),
                 };
                 PreparedCommand::Write(write, output.output)
             }
-            Self::Add { key, by, output } => PreparedCommand::Add(bytes(key), by, output.output),
-            Self::Get { keys, keys_only, when: read_at, output } => match keys.select()? {
+            Self::Add { key, by, output } => PreparedCommand::Add(arg_to_bytes(key), by, output.output),
+            Self::Get { keys, keys_only, when: read_at, output } => match keys.into_key_range()? {
                 KeyRange::One(key) => PreparedCommand::Get(key, read_at, output),
                 _ if output == ValueFormat::Raw => {
                     return Err(CliExitCode::Usage
-                        .because("`-o raw` prints one value, and cannot be combined with --prefix"));
+                        .with_message("`-o raw` prints one value, and cannot be combined with --prefix"));
                 }
                 keys => PreparedCommand::GetPrefix(
                     RangeQuery { values: !keys_only, ..RangeQuery::new(keys) },
@@ -119,9 +120,11 @@ impl KvCommand {
                 output,
             } => {
                 let keys = match (from, until) {
-                    (Some(from), Some(until)) => KeyRange::between(bytes(from), bytes(until)),
-                    (Some(from), None) => KeyRange::starting_at(bytes(from)),
-                    (None, _) => prefix.map_or_else(KeyRange::all, |prefix| KeyRange::prefix(bytes(prefix))),
+                    (Some(from), Some(until)) => KeyRange::between(arg_to_bytes(from), arg_to_bytes(until)),
+                    (Some(from), None) => KeyRange::starting_at(arg_to_bytes(from)),
+                    (None, _) => {
+                        prefix.map_or_else(KeyRange::all, |prefix| KeyRange::prefix(arg_to_bytes(prefix)))
+                    }
                 };
                 let limit = limit.unwrap_or(0);
                 let query =
@@ -132,17 +135,17 @@ impl KvCommand {
                 }
             }
             Self::Del { keys, yes, output } => {
-                let keys = keys.select()?;
+                let keys = keys.into_key_range()?;
                 if !yes && keys == KeyRange::all() {
-                    return Err(CliExitCode::Usage.because(
+                    return Err(CliExitCode::Usage.with_message(
                         "nothing was deleted: an empty prefix matches every key. Pass --yes to delete all keys",
                     ));
                 }
                 PreparedCommand::Delete(keys, output.output)
             }
-            Self::History { key, output } => PreparedCommand::History(bytes(key), output),
+            Self::History { key, output } => PreparedCommand::History(arg_to_bytes(key), output),
             Self::Watch { keys, from, snapshot, previous, count, output } => {
-                let (keys, from) = (keys.select()?, from.map(Revision));
+                let (keys, from) = (keys.into_key_range()?, from.map(Revision));
                 PreparedCommand::Watch(
                     WatchQuery { keys, from, snapshot, previous, replay_from_log: false },
                     count,
@@ -164,14 +167,14 @@ fn read_script(file: Option<&Path>) -> Result<TxnScript, CliError> {
     // anyway, but a truncated `del --prefix user/7` would delete far more than intended.
     let is_complete = text.ends_with(b"\n") || text.trim_ascii_start().starts_with(b"{");
     if !is_complete && !text.is_empty() && is_pipe(file) {
-        return Err(CliExitCode::Usage.because(
+        return Err(CliExitCode::Usage.with_message(
             "the transaction was not sent: the last line of the transaction has no newline, so its writer may \
              have died. End the line with a newline",
         ));
     }
     let script = txn_script::parse(&text);
     let from = || format!("cannot read the transaction from {}", input_name(file));
-    script.map_err(|error| CliExitCode::Usage.because(error)).context(from)
+    script.map_err(|error| CliExitCode::Usage.with_message(error)).context(from)
 }
 
 pub(crate) async fn run(args: KvArgs, global: &GlobalArgs) -> Result<(), CliError> {
@@ -199,21 +202,21 @@ async fn execute(client: &Client, command: PreparedCommand) -> Result<(), CliErr
     let mut output = BufferedStdout::new();
     let done = match command {
         PreparedCommand::Get(key, read_at, format) => {
-            let (kv, at) = read_at.resolve(&kv).await?;
+            let (kv, at) = read_at.resolve_kv_and_revision(&kv).await?;
             get(&kv, key, at, format, &mut output).await
         }
         PreparedCommand::GetPrefix(query, read_at, format) => {
-            let (kv, at) = read_at.resolve(&kv).await?;
+            let (kv, at) = read_at.resolve_kv_and_revision(&kv).await?;
             get_prefix(&kv, RangeQuery { at, ..query }, format, &mut output).await
         }
         PreparedCommand::Range(query, read_at, output_format) => {
-            let (kv, at) = read_at.resolve(&kv).await?;
-            range(&kv, RangeQuery { at, ..query }, output_format, &mut output).await
+            let (kv, at) = read_at.resolve_kv_and_revision(&kv).await?;
+            print_range(&kv, RangeQuery { at, ..query }, output_format, &mut output).await
         }
         PreparedCommand::Count(query, read_at) => {
-            let (kv, at) = read_at.resolve(&kv).await?;
+            let (kv, at) = read_at.resolve_kv_and_revision(&kv).await?;
             let count = kv.range(RangeQuery { at, ..query }).await?.page.count.unwrap_or_default();
-            output.line(&count.to_string());
+            output.push_line(&count.to_string());
             Ok(())
         }
         PreparedCommand::Write(write, line_format) => write_key(&kv, write, line_format, &mut output).await,
@@ -221,18 +224,20 @@ async fn execute(client: &Client, command: PreparedCommand) -> Result<(), CliErr
             let sum = kv.add(key, by).await?;
             match line_format {
                 LineFormat::Json => output.push_json(&WriteResultJson::Added { sum }),
-                LineFormat::Text => output.line(&sum.to_string()),
+                LineFormat::Text => output.push_line(&sum.to_string()),
             }
             Ok(())
         }
         PreparedCommand::Delete(keys, line_format) => delete(&kv, keys, line_format, &mut output).await,
-        PreparedCommand::History(key, output_format) => history(&kv, key, output_format, &mut output).await,
+        PreparedCommand::History(key, output_format) => {
+            print_key_history(&kv, key, output_format, &mut output).await
+        }
         PreparedCommand::Watch(watch, count, line_format) => {
             watch_keys(&kv, watch, count, line_format, &mut output).await
         }
         PreparedCommand::Compact(revision) => {
             let oldest = kv.compact(revision).await?;
-            output.line(&format!("the oldest revision that can be read is {oldest}"));
+            output.push_line(&format!("the oldest revision that can be read is {oldest}"));
             Ok(())
         }
         PreparedCommand::Retain(time) => {
@@ -240,7 +245,7 @@ async fn execute(client: &Client, command: PreparedCommand) -> Result<(), CliErr
                 kv.set_retention(time).await?;
             }
             let history = humantime::format_duration(kv.retention().await?);
-            output.line(&format!("old revisions can be read for {history}"));
+            output.push_line(&format!("old revisions can be read for {history}"));
             Ok(())
         }
         PreparedCommand::Txn(script, line_format) => transact(&kv, script, line_format, &mut output).await,
@@ -265,10 +270,14 @@ async fn get(
     let query = RangeQuery { at, ..RangeQuery::new(KeyRange::One(key.clone())) };
     let mut response = kv.range(query).await?;
     let Some(found) = response.page.items.pop() else {
-        return Err(CliExitCode::Precondition.because(format!("there is no key {}", printable(&key))));
+        return Err(
+            CliExitCode::Precondition.with_message(format!("there is no key {}", to_printable_text(&key)))
+        );
     };
     match format {
-        ValueFormat::Json => output.push_json(&KeyValueJson::read_at(&found, Some(response.revision))),
+        ValueFormat::Json => {
+            output.push_json(&KeyValueJson::with_store_revision(&found, Some(response.revision)));
+        }
         ValueFormat::Text | ValueFormat::Raw => {
             output.buffer().extend_from_slice(found.value.as_deref().unwrap_or_default());
             output.buffer().extend((format == ValueFormat::Text).then_some(b'\n'));
@@ -285,7 +294,7 @@ async fn get_prefix(
     output: &mut BufferedStdout,
 ) -> Result<(), CliError> {
     if format == ValueFormat::Json {
-        return range(kv, query, OutputFormat::Json, output).await;
+        return print_range(kv, query, OutputFormat::Json, output).await;
     }
     for item in kv.all(query).await?.page.items {
         for line in [item.key].into_iter().chain(item.value) {
@@ -297,14 +306,14 @@ async fn get_prefix(
     Ok(())
 }
 
-async fn range(
+async fn print_range(
     kv: &Kv,
     query: RangeQuery,
     output_format: OutputFormat,
     output: &mut BufferedStdout,
 ) -> Result<(), CliError> {
     if output_format == OutputFormat::Table {
-        list(&kv.all(query).await?.page.items, None, output_format, output);
+        print_key_values(&kv.all(query).await?.page.items, None, output_format, output);
         return Ok(());
     }
     let (mut next, mut newest) = (Some(query), None);
@@ -312,14 +321,14 @@ async fn range(
         let page = kv.range(query.clone()).await?;
         // All pages are read at the revision of the first one.
         let newest = *newest.get_or_insert(page.revision);
-        list(&page.page.items, Some(newest), output_format, output);
+        print_key_values(&page.page.items, Some(newest), output_format, output);
         output.flush_if_full().await?;
         next = query.next_page(&page);
     }
     Ok(())
 }
 
-async fn history(
+async fn print_key_history(
     kv: &Kv,
     key: Bytes,
     output_format: OutputFormat,
@@ -331,29 +340,34 @@ async fn history(
         let page = kv.history(key.clone(), before, 0).await?.page;
         items.extend(page.items);
         if page.rest.is_none() {
-            list(&items, None, output_format, output);
+            print_key_values(&items, None, output_format, output);
             return Ok(());
         }
     }
 }
 
-fn list(
+fn print_key_values(
     items: &[KeyValue],
     newest: Option<Revision>,
     output_format: OutputFormat,
     output: &mut BufferedStdout,
 ) {
     if output_format == OutputFormat::Json {
-        return items.iter().for_each(|item| output.push_json(&KeyValueJson::read_at(item, newest)));
+        return items
+            .iter()
+            .for_each(|item| output.push_json(&KeyValueJson::with_store_revision(item, newest)));
     }
     let mut table = Table::new(["key", "modified", "version", "value"]);
     for item in items {
         let gone = (item.version == 0).then_some("deleted");
-        let value = item.value.as_ref().map_or(gone.unwrap_or_default().to_owned(), printable);
+        let value = item.value.as_ref().map_or(gone.unwrap_or_default().to_owned(), to_printable_text);
         let style = if gone.is_some() { RowStyle::Faint } else { RowStyle::Plain };
-        table.row(style, [printable(&item.key), item.modified.to_string(), item.version.to_string(), value]);
+        table.add_row(
+            style,
+            [to_printable_text(&item.key), item.modified.to_string(), item.version.to_string(), value],
+        );
     }
-    output.buffer().extend_from_slice(table.text(1..3).as_bytes());
+    output.buffer().extend_from_slice(table.render_text(1..3).as_bytes());
 }
 
 /// The JSON output for the result of a write.
@@ -400,7 +414,7 @@ async fn write_key(
                 LineFormat::Json => {
                     output.push_json(&WriteResultJson::Succeeded { succeeded: true, revision: revision.0 });
                 }
-                LineFormat::Text => output.line(&format!("revision {revision}")),
+                LineFormat::Text => output.push_line(&format!("revision {revision}")),
             }
             Ok(())
         }
@@ -411,8 +425,8 @@ async fn write_key(
                     found: found.as_ref().map(KeyValueJson::new),
                 });
             }
-            let found = describe_found(found.as_ref(), "the key does not exist");
-            Err(CliExitCode::Precondition.because(format!("nothing was written: {found}")))
+            let found = describe_current_value(found.as_ref(), "the key does not exist");
+            Err(CliExitCode::Precondition.with_message(format!("nothing was written: {found}")))
         }
     }
 }
@@ -432,14 +446,14 @@ async fn delete(
         LineFormat::Json => {
             output.push_json(&WriteResultJson::Deleted { deleted, revision: done.revision.0 });
         }
-        LineFormat::Text => output.line(&format!("deleted {deleted}")),
+        LineFormat::Text => output.push_line(&format!("deleted {deleted}")),
     }
     Ok(())
 }
 
 async fn transact(
     kv: &Kv,
-    TxnScript { transaction, conditions }: TxnScript,
+    TxnScript { transaction, condition_texts }: TxnScript,
     line_format: LineFormat,
     output: &mut BufferedStdout,
 ) -> Result<(), CliError> {
@@ -453,7 +467,7 @@ async fn transact(
     match &done.failed_compare {
         None => Ok(()),
         Some(failed_compare) => {
-            let condition = conditions.get(failed_compare.compare as usize).cloned().unwrap_or_default();
+            let condition = condition_texts.get(failed_compare.compare as usize).cloned().unwrap_or_default();
             let fallback = match compares.get(failed_compare.compare as usize) {
                 Some(Compare::End(..)) => format!("the end offset of the log is {}", done.end),
                 Some(Compare::TopicEnd(topic, ..)) => match kv.client().bounds(Some(topic)).await {
@@ -465,9 +479,11 @@ async fn transact(
                 }
                 _ => "there is no such key".to_owned(),
             };
-            let (found, condition) =
-                (describe_found(failed_compare.found.as_ref(), &fallback), truncate(&sanitize(&condition)));
-            Err(CliExitCode::Precondition.because(format!(
+            let (found, condition) = (
+                describe_current_value(failed_compare.found.as_ref(), &fallback),
+                truncate(&sanitize(&condition)),
+            );
+            Err(CliExitCode::Precondition.with_message(format!(
                 "condition {} (`{condition}`) does not hold: {found}",
                 failed_compare.compare + 1
             )))
@@ -486,15 +502,15 @@ async fn watch_keys(
     if let Some(from) = watch.from {
         let newest = kv.range(RangeQuery::new(watch.keys.clone()).limit(1).keys_only()).await?.revision;
         if newest.plus(1) < from {
-            notice(&format!("waiting for revision {from}: the current revision is {newest}"));
+            print_wait_notice(&format!("waiting for revision {from}: the current revision is {newest}"));
         }
     }
     if let KeyRange::One(key) = &watch.keys
         && key.ends_with(b"/")
     {
-        notice(&format!(
+        print_wait_notice(&format!(
             "watching a single key; use `--prefix {0}` to watch all keys that start with {0}",
-            printable(key)
+            to_printable_text(key)
         ));
     }
     let mut watcher = kv.watch(watch).await?;
@@ -514,9 +530,9 @@ async fn watch_keys(
         left -= u64::from(matches!(event, WatchEvent::Changed(_)));
         match (line_format, &event) {
             (LineFormat::Json, _) => output.push_json(&WatchEventJson::new(&event)),
-            (LineFormat::Text, WatchEvent::Changed(changed)) => output.line(&format_change(changed)),
+            (LineFormat::Text, WatchEvent::Changed(changed)) => output.push_line(&format_change(changed)),
             // Do not announce the initial snapshot if the user requested it.
-            (LineFormat::Text, WatchEvent::Reset) if has_started || !is_snapshot => output.line("begin"),
+            (LineFormat::Text, WatchEvent::Reset) if has_started || !is_snapshot => output.push_line("begin"),
             (LineFormat::Text, WatchEvent::Reset | WatchEvent::Progress(_)) => {}
         }
         has_started = true;

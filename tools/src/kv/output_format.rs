@@ -47,7 +47,7 @@ impl<'a> KeyValueJson<'a> {
     }
 
     /// Like `new`, but also includes the revision of the store at the time of the read.
-    pub(super) fn read_at(item: &'a KeyValue, newest: Option<Revision>) -> Self {
+    pub(super) fn with_store_revision(item: &'a KeyValue, newest: Option<Revision>) -> Self {
         Self { current_revision: newest.map(|newest| newest.0), ..Self::new(item) }
     }
 }
@@ -84,7 +84,7 @@ impl<'a> WatchEventJson<'a> {
 }
 
 /// Converts untrusted bytes to text that is safe to print on a terminal.
-pub(super) fn printable(bytes: &Bytes) -> String {
+pub(super) fn to_printable_text(bytes: &Bytes) -> String {
     sanitize(&String::from_utf8_lossy(bytes))
 }
 
@@ -100,19 +100,19 @@ pub(super) fn truncate(text: &str) -> String {
 }
 
 /// Returns the start of a value in quotes.
-fn quoted(value: &Bytes) -> String {
+fn quoted_excerpt(value: &Bytes) -> String {
     // Convert only as many bytes as the message can show: a UTF-8 character has at most four bytes.
     let begin = value.slice(..value.len().min(4 * MESSAGE_CHARS_MAX + 4));
-    format!("\"{}\"", truncate(&printable(&begin)))
+    format!("\"{}\"", truncate(&to_printable_text(&begin)))
 }
 
 /// Describes the current state of a key after a failed compare. Returns `fallback` if the key does not exist.
-pub(super) fn describe_found(found: Option<&KeyValue>, fallback: &str) -> String {
+pub(super) fn describe_current_value(found: Option<&KeyValue>, fallback: &str) -> String {
     match found {
         None => fallback.to_owned(),
         Some(KeyValue { key, value, modified, .. }) => {
-            let value = value.as_ref().map_or_else(|| "a value".to_owned(), quoted);
-            format!("{} has {value} since revision {modified}", printable(key))
+            let value = value.as_ref().map_or_else(|| "a value".to_owned(), quoted_excerpt);
+            format!("{} has {value} since revision {modified}", to_printable_text(key))
         }
     }
 }
@@ -120,8 +120,10 @@ pub(super) fn describe_found(found: Option<&KeyValue>, fallback: &str) -> String
 /// Formats the change of a key as one line.
 pub(super) fn format_change(KeyChange { current: now, .. }: &KeyChange) -> String {
     match &now.value {
-        Some(value) => format!("{} put {} {}", now.modified, printable(&now.key), printable(value)),
-        None => format!("{} del {}", now.modified, printable(&now.key)),
+        Some(value) => {
+            format!("{} put {} {}", now.modified, to_printable_text(&now.key), to_printable_text(value))
+        }
+        None => format!("{} del {}", now.modified, to_printable_text(&now.key)),
     }
 }
 

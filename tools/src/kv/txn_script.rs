@@ -10,7 +10,7 @@ use sequor_client::{
 };
 use serde::Deserialize;
 
-use crate::records::topic::topic_name;
+use crate::records::topic::parse_topic_name;
 
 pub(super) const HELP: &str = "\
 If all conditions below `when` hold, the brokers run the operations below `then`. Otherwise they run those below \
@@ -97,13 +97,13 @@ const OPERATIONS: [(&str, &str); 5] = [
 #[derive(Debug, Default)]
 pub(super) struct TxnScript {
     pub(super) transaction: Transaction,
-    pub(super) conditions: Vec<String>,
+    pub(super) condition_texts: Vec<String>,
 }
 
 impl TxnScript {
-    fn add(&mut self, section: TxnSection, words: &[String]) -> Result<(), String> {
-        self.transaction = add(std::mem::take(&mut self.transaction), section, words)?;
-        self.conditions.extend((section == TxnSection::When).then(|| words.join(" ")));
+    fn add_statement(&mut self, section: TxnSection, words: &[String]) -> Result<(), String> {
+        self.transaction = add_to_section(std::mem::take(&mut self.transaction), section, words)?;
+        self.condition_texts.extend((section == TxnSection::When).then(|| words.join(" ")));
         Ok(())
     }
 }
@@ -132,16 +132,16 @@ pub(super) fn parse(text: &[u8]) -> Result<TxnScript, String> {
             ([word], _) if word == "else" => Some(TxnSection::Else),
             (_, None) => return Err(error_at("expected `when` or `then` first".to_owned())),
             (words, Some(section)) => {
-                script.add(section, words).map_err(error_at)?;
+                script.add_statement(section, words).map_err(error_at)?;
                 is_empty = false;
                 Some(section)
             }
         };
     }
-    if is_empty { Err(empty_error()) } else { Ok(script) }
+    if is_empty { Err(empty_txn_message()) } else { Ok(script) }
 }
 
-fn empty_error() -> String {
+fn empty_txn_message() -> String {
     "the transaction is empty".to_owned()
 }
 
@@ -161,15 +161,19 @@ fn parse_json(text: &str) -> Result<TxnScript, String> {
                 ScriptToken::Number(number) => number.to_string(),
                 ScriptToken::Negative(number) => number.to_string(),
             });
-            let added = script.add(section, &words.collect::<Vec<_>>());
+            let added = script.add_statement(section, &words.collect::<Vec<_>>());
             added.map_err(|message| format!("{name:?}, item {number}: {message}"))?;
             is_empty = false;
         }
     }
-    if is_empty { Err(empty_error()) } else { Ok(script) }
+    if is_empty { Err(empty_txn_message()) } else { Ok(script) }
 }
 
-fn add(transaction: Transaction, section: TxnSection, words: &[String]) -> Result<Transaction, String> {
+fn add_to_section(
+    transaction: Transaction,
+    section: TxnSection,
+    words: &[String],
+) -> Result<Transaction, String> {
     let known = if section == TxnSection::When { &CONDITIONS[..] } else { &OPERATIONS[..] };
     let name = words.first().map_or("", |word| word);
     let Some((_, syntax)) = known.iter().find(|(known, _)| *known == name) else {
@@ -179,7 +183,7 @@ fn add(transaction: Transaction, section: TxnSection, words: &[String]) -> Resul
     let malformed = || format!("expected: {syntax}");
     let (words, topic) = match words {
         [rest @ .., flag, topic] if flag == "--topic" && ["end", "append"].contains(&name) => {
-            (rest, Some(topic_name(topic)?))
+            (rest, Some(parse_topic_name(topic)?))
         }
         _ => (words, None),
     };

@@ -30,7 +30,7 @@ pub struct BenchCluster {
     /// The proxy that delays the traffic. `None` if the round-trip time is zero.
     proxy: Option<UdpProxy>,
     /// The configuration for the cluster's clients.
-    pub config: Config,
+    pub client_config: Config,
     /// The timeouts that the brokers are configured with.
     pub timeouts: RaftTimeouts,
 }
@@ -53,24 +53,24 @@ impl BenchCluster {
         let mut brokers =
             LocalCluster::create(dir, proxy.as_ref().map_or(&listens[..], UdpProxy::frontends))?;
         let timeouts = RaftTimeouts::DEFAULT.with_overrides(set);
-        for (id, listen) in brokers.ids().into_iter().zip(&listens) {
-            brokers.set(id, "listen", listen.to_string());
-            brokers.set(id, "heartbeat_ms", timeouts.heartbeat_ms.to_string());
-            brokers.set(id, "election_ms", timeouts.election_ms.to_string());
-            set.iter().for_each(|(key, value)| brokers.set(id, key, value));
+        for (id, listen) in brokers.broker_ids().into_iter().zip(&listens) {
+            brokers.set_config_override(id, "listen", listen.to_string());
+            brokers.set_config_override(id, "heartbeat_ms", timeouts.heartbeat_ms.to_string());
+            brokers.set_config_override(id, "election_ms", timeouts.election_ms.to_string());
+            set.iter().for_each(|(key, value)| brokers.set_config_override(id, key, value));
         }
-        let config = client_config(Config::load(brokers.context())?, global)?;
-        let mut cluster = Self { brokers, proxy, config, timeouts };
+        let config = client_config(Config::load(brokers.context_path())?, global)?;
+        let mut cluster = Self { brokers, proxy, client_config: config, timeouts };
 
         // The wait for a leader uses short status timeouts, so its client has no delay.
         cluster.delay_links(NetworkLatency { remote_client: false, ..latency });
         cluster.brokers.launch_all()?;
-        let observer = connect(&mut cluster.brokers, &cluster.config).await?;
-        wait_for_leader(&mut cluster.brokers, &observer, &cluster.config).await?;
+        let observer = connect(&mut cluster.brokers, &cluster.client_config).await?;
+        wait_for_leader(&mut cluster.brokers, &observer, &cluster.client_config).await?;
         observer.close_without_flush().await;
 
         cluster.delay_links(latency);
-        let client = connect(&mut cluster.brokers, &cluster.config).await?;
+        let client = connect(&mut cluster.brokers, &cluster.client_config).await?;
         Ok((cluster, client))
     }
 
@@ -78,22 +78,22 @@ impl BenchCluster {
     fn delay_links(&self, latency: NetworkLatency) {
         let Some(proxy) = &self.proxy else { return };
         let one_way = |rtt: Duration| LinkConditions { delay: rtt / 2, ..LinkConditions::default() };
-        proxy.set_all(one_way(latency.rtt));
-        for broker in self.brokers.ids().into_iter().map(LinkEnd::Broker) {
-            proxy.set(LinkEnd::Clients, broker, one_way(latency.client_rtt()));
-            proxy.set(broker, LinkEnd::Clients, one_way(latency.client_rtt()));
+        proxy.set_all_link_conditions(one_way(latency.rtt));
+        for broker in self.brokers.broker_ids().into_iter().map(LinkEnd::Broker) {
+            proxy.set_link_conditions(LinkEnd::Clients, broker, one_way(latency.client_rtt()));
+            proxy.set_link_conditions(broker, LinkEnd::Clients, one_way(latency.client_rtt()));
         }
     }
 
     /// Returns the brokers' process IDs.
-    pub fn processes(&self) -> Vec<u32> {
-        self.brokers.ids().into_iter().filter_map(|id| self.brokers.pid(id)).collect()
+    pub fn broker_pids(&self) -> Vec<u32> {
+        self.brokers.broker_ids().into_iter().filter_map(|id| self.brokers.pid(id)).collect()
     }
 
     /// Waits until the brokers stop writing to disk, because preallocating segments slows down their fsyncs. Returns a
     /// warning if they still write after 20 s.
-    pub async fn wait_until_idle(&self) -> Option<String> {
-        let (processes, start) = (self.processes(), Instant::now());
+    pub async fn wait_until_disks_idle(&self) -> Option<String> {
+        let (processes, start) = (self.broker_pids(), Instant::now());
         let (mut written, mut since) = (None, start);
         while since.elapsed() < IDLE_AFTER {
             if start.elapsed() > IDLE_TIMEOUT {
@@ -117,7 +117,7 @@ impl BenchCluster {
     /// # Errors
     /// Fails if a broker has exited. The error includes the end of its log.
     pub fn check_running(&mut self) -> Result<(), CliError> {
-        self.brokers.check()
+        self.brokers.check_running()
     }
 
     /// Returns the number of datagrams that the proxy dropped because of overflow. These losses are an artefact of the

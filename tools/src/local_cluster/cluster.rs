@@ -19,10 +19,10 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use sequor_broker::{config::variable, setup::ClusterDir};
+use sequor_broker::{config::env_var_name, setup::ClusterDir};
 use sequor_cli_common::{
     cluster_status::{self, BrokerStatusRow},
-    exit_codes::{CliError, CliExitCode, ErrorContext as _, cannot},
+    exit_codes::{CliError, CliExitCode, ErrorContext as _, cannot_error},
     free_ports::free_addresses,
 };
 use sequor_client::{Client, Config, protocol::BrokerId};
@@ -47,11 +47,11 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct LocalCluster {
     cluster_dir: ClusterDir,
     program: PathBuf,
-    running: Vec<(BrokerId, Child)>,
+    running_brokers: Vec<(BrokerId, Child)>,
     /// Configuration overrides, by broker and key.
-    overrides: BTreeMap<(BrokerId, String), String>,
+    config_overrides: BTreeMap<(BrokerId, String), String>,
     /// Changes to the environment that the brokers inherit. `None` removes the variable.
-    variables: BTreeMap<OsString, Option<OsString>>,
+    env_overrides: BTreeMap<OsString, Option<OsString>>,
 }
 
 impl LocalCluster {
@@ -60,7 +60,7 @@ impl LocalCluster {
     /// # Errors
     /// Fails if `dir` is not empty or a process cannot be started.
     pub fn start(dir: &Path, count: usize) -> Result<Self, CliError> {
-        let mut cluster = Self::create(dir, &free_addresses(count).context(cannot_create)?)?;
+        let mut cluster = Self::create(dir, &free_addresses(count).context(cannot_create_message)?)?;
         cluster.launch_all()?;
         Ok(cluster)
     }
@@ -70,7 +70,7 @@ impl LocalCluster {
     /// # Errors
     /// Fails if `dir` is not empty.
     pub fn create(dir: &Path, addresses: &[SocketAddr]) -> Result<Self, CliError> {
-        Self::from_dir(ClusterDir::create(dir, addresses).map_err(to_failure).context(cannot_create)?)
+        Self::from_dir(ClusterDir::create(dir, addresses).map_err(to_failure).context(cannot_create_message)?)
     }
 
     /// Opens the existing cluster in `dir`, without starting any broker. None of its brokers may be running.
@@ -82,11 +82,17 @@ impl LocalCluster {
     }
 
     fn from_dir(cluster_dir: ClusterDir) -> Result<Self, CliError> {
-        let program = std::env::current_exe().map_err(cannot("find the path of this executable"))?;
+        let program = std::env::current_exe().map_err(cannot_error("find the path of this executable"))?;
         // Do not pass on per-broker settings from the user's environment, such as addresses and paths: they are meant
         // for some other broker.
-        let variables = PER_BROKER_KEYS.iter().map(|key| (variable(key).into(), None)).collect();
-        Ok(Self { cluster_dir, program, running: Vec::new(), overrides: BTreeMap::new(), variables })
+        let env_overrides = PER_BROKER_KEYS.iter().map(|key| (env_var_name(key).into(), None)).collect();
+        Ok(Self {
+            cluster_dir,
+            program,
+            running_brokers: Vec::new(),
+            config_overrides: BTreeMap::new(),
+            env_overrides,
+        })
     }
 
     /// Sets the `sequor` binary that runs the brokers. The default is the current executable.
@@ -95,18 +101,18 @@ impl LocalCluster {
     }
 
     /// Removes a variable from the environment that the brokers inherit.
-    pub fn remove_variable(&mut self, variable: OsString) {
-        self.variables.insert(variable, None);
+    pub fn remove_env_var(&mut self, variable: OsString) {
+        self.env_overrides.insert(variable, None);
     }
 
     /// Sets a variable in the environment of the brokers.
-    pub fn set_variable(&mut self, variable: OsString, value: OsString) {
-        self.variables.insert(variable, Some(value));
+    pub fn set_env_var(&mut self, variable: OsString, value: OsString) {
+        self.env_overrides.insert(variable, Some(value));
     }
 
     /// Overrides a key of a broker's configuration, effective from its next start.
-    pub fn set(&mut self, id: BrokerId, key: &str, value: impl Into<String>) {
-        self.overrides.insert((id, key.to_owned()), value.into());
+    pub fn set_config_override(&mut self, id: BrokerId, key: &str, value: impl Into<String>) {
+        self.config_overrides.insert((id, key.to_owned()), value.into());
     }
 
     /// Starts all brokers. None of them may be running.
@@ -114,11 +120,11 @@ impl LocalCluster {
     /// # Errors
     /// Fails if a process cannot be started.
     pub fn launch_all(&mut self) -> Result<(), CliError> {
-        self.ids().into_iter().try_for_each(|id| self.launch(id))
+        self.broker_ids().into_iter().try_for_each(|id| self.launch(id))
     }
 
     /// Returns the ids of all brokers, running or not.
-    pub fn ids(&self) -> Vec<BrokerId> {
+    pub fn broker_ids(&self) -> Vec<BrokerId> {
         self.cluster_dir.brokers().iter().map(|(id, _)| *id).collect()
     }
 
@@ -128,16 +134,16 @@ impl LocalCluster {
     }
 
     /// Returns the data directory of a broker.
-    pub fn data(&self, id: BrokerId) -> PathBuf {
-        match self.overrides.get(&(id, "data".to_owned())) {
+    pub fn data_dir(&self, id: BrokerId) -> PathBuf {
+        match self.config_overrides.get(&(id, "data".to_owned())) {
             Some(path) => path.into(),
             None => self.cluster_dir.path().join(format!("broker-{id}")),
         }
     }
 
     /// Returns the path of the cluster's context file.
-    pub fn context(&self) -> PathBuf {
-        self.cluster_dir.context()
+    pub fn context_path(&self) -> PathBuf {
+        self.cluster_dir.context_path()
     }
 
     /// Starts one broker that is not running.
@@ -146,14 +152,14 @@ impl LocalCluster {
     /// Fails if the broker process cannot be started.
     pub fn launch(&mut self, id: BrokerId) -> Result<(), CliError> {
         assert!(self.pid(id).is_none(), "broker {id} is already running");
-        let log = OpenOptions::new().create(true).append(true).open(self.log(id));
-        let log = log.map_err(cannot("open a broker's log"))?;
+        let log = OpenOptions::new().create(true).append(true).open(self.log_path(id));
+        let log = log.map_err(cannot_error("open a broker's log"))?;
         let mut command = Command::new(&self.program);
         command
             .args(["serve", "--die-with-stdin", "--config"])
-            .arg(self.cluster_dir.config(id))
+            .arg(self.cluster_dir.config_path(id))
             .args(
-                self.overrides
+                self.config_overrides
                     .iter()
                     .filter(|((of, _), _)| *of == id)
                     .flat_map(|((_, key), value)| ["--set".to_owned(), format!("{key}={value}")]),
@@ -161,21 +167,21 @@ impl LocalCluster {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(log);
-        for (variable, value) in &self.variables {
+        for (variable, value) in &self.env_overrides {
             match value {
                 Some(value) => command.env(variable, value),
                 None => command.env_remove(variable),
             };
         }
-        let child = command.spawn().map_err(cannot("start a broker"))?;
-        self.running.push((id, child));
+        let child = command.spawn().map_err(cannot_error("start a broker"))?;
+        self.running_brokers.push((id, child));
         Ok(())
     }
 
     /// Transfers ownership of a running broker's process to the caller, which must terminate it.
-    pub fn release(&mut self, id: BrokerId) -> Option<Child> {
-        let at = self.running.iter().position(|(running, _)| *running == id)?;
-        Some(self.running.swap_remove(at).1)
+    pub fn take_process(&mut self, id: BrokerId) -> Option<Child> {
+        let at = self.running_brokers.iter().position(|(running, _)| *running == id)?;
+        Some(self.running_brokers.swap_remove(at).1)
     }
 
     /// Kills one broker with SIGKILL.
@@ -191,13 +197,16 @@ impl LocalCluster {
     /// # Errors
     /// Fails in the same cases as [`LocalCluster::kill`].
     pub fn kill_all(&mut self, ids: &[BrokerId]) -> Result<(), CliError> {
-        self.check()?;
+        self.check_running()?;
         let (victims, left) =
-            std::mem::take(&mut self.running).into_iter().partition(|(id, _)| ids.contains(id));
+            std::mem::take(&mut self.running_brokers).into_iter().partition(|(id, _)| ids.contains(id));
         let mut victims: Vec<(BrokerId, Child)> = victims;
-        self.running = left;
-        victims.iter_mut().try_for_each(|(_, child)| child.kill()).map_err(cannot("kill a broker"))?;
-        victims.iter_mut().try_for_each(|(_, child)| child.wait().map(drop)).map_err(cannot("kill a broker"))
+        self.running_brokers = left;
+        victims.iter_mut().try_for_each(|(_, child)| child.kill()).map_err(cannot_error("kill a broker"))?;
+        victims
+            .iter_mut()
+            .try_for_each(|(_, child)| child.wait().map(drop))
+            .map_err(cannot_error("kill a broker"))
     }
 
     /// Sends a signal to a broker. Does nothing if the broker is not running.
@@ -205,15 +214,17 @@ impl LocalCluster {
     /// # Errors
     /// Fails if the signal cannot be sent.
     pub fn signal(&self, id: BrokerId, signal: Signal) -> Result<(), CliError> {
-        let Some((_, child)) = self.running.iter().find(|(running, _)| *running == id) else { return Ok(()) };
+        let Some((_, child)) = self.running_brokers.iter().find(|(running, _)| *running == id) else {
+            return Ok(());
+        };
         kill_process(Pid::from_child(child), signal)
             .map_err(io::Error::from)
-            .map_err(cannot("send a signal to a broker"))
+            .map_err(cannot_error("send a signal to a broker"))
     }
 
     /// Returns the process id of a running broker.
     pub fn pid(&self, id: BrokerId) -> Option<u32> {
-        self.running.iter().find(|(running, _)| *running == id).map(|(_, child)| child.id())
+        self.running_brokers.iter().find(|(running, _)| *running == id).map(|(_, child)| child.id())
     }
 
     /// Waits for a broker to exit, and returns its exit status. Returns `None` if it is still running after `timeout`.
@@ -227,10 +238,12 @@ impl LocalCluster {
     ) -> Result<Option<ExitStatus>, CliError> {
         let start = Instant::now();
         loop {
-            let at = self.running.iter().position(|(running, _)| *running == id);
+            let at = self.running_brokers.iter().position(|(running, _)| *running == id);
             let Some(at) = at else { return Ok(Some(ExitStatus::default())) };
-            if let Some(status) = self.running[at].1.try_wait().map_err(cannot("check a broker's process"))? {
-                self.running.swap_remove(at);
+            if let Some(status) =
+                self.running_brokers[at].1.try_wait().map_err(cannot_error("check a broker's process"))?
+            {
+                self.running_brokers.swap_remove(at);
                 return Ok(Some(status));
             }
             if start.elapsed() > timeout {
@@ -247,32 +260,32 @@ impl LocalCluster {
     /// Fails if the broker is still running after `timeout`, or exits with another status. In the latter case the error
     /// includes the end of its log.
     pub async fn wait_for_clean_exit(&mut self, id: BrokerId, timeout: Duration) -> Result<(), CliError> {
-        Err(CliExitCode::Unhealthy.because(match self.wait_for_exit(id, timeout).await? {
+        Err(CliExitCode::Unhealthy.with_message(match self.wait_for_exit(id, timeout).await? {
             Some(status) if status.success() => return Ok(()),
             Some(status) => format!(
                 "broker {id} was asked to stop, and exited with {status}; its log {} ends with:\n{}",
-                self.log(id).display(),
-                self.last_lines(id)
+                self.log_path(id).display(),
+                self.last_log_lines(id)
             ),
             None => format!("broker {id} did not exit within {} s", timeout.as_secs()),
         }))
     }
 
     /// Returns the last lines of a broker's log.
-    pub fn last_lines(&self, id: BrokerId) -> String {
-        last_lines(&self.log(id))
+    pub fn last_log_lines(&self, id: BrokerId) -> String {
+        last_lines(&self.log_path(id))
     }
 
     /// Checks that every broker that was started and not killed is still running.
     ///
     /// # Errors
     /// Fails if a broker has exited. The error includes the end of its log.
-    pub fn check(&mut self) -> Result<(), CliError> {
-        for (id, child) in &mut self.running {
-            if let Some(status) = child.try_wait().map_err(cannot("check a broker's process"))? {
+    pub fn check_running(&mut self) -> Result<(), CliError> {
+        for (id, child) in &mut self.running_brokers {
+            if let Some(status) = child.try_wait().map_err(cannot_error("check a broker's process"))? {
                 let id = *id;
-                let log = self.log(id);
-                return Err(CliExitCode::Unhealthy.because(format!(
+                let log = self.log_path(id);
+                return Err(CliExitCode::Unhealthy.with_message(format!(
                     "broker {id} exited unexpectedly with {status}; its log {} ends with:\n{}",
                     log.display(),
                     last_lines(&log)
@@ -282,18 +295,18 @@ impl LocalCluster {
         Ok(())
     }
 
-    fn log(&self, id: BrokerId) -> PathBuf {
+    fn log_path(&self, id: BrokerId) -> PathBuf {
         self.cluster_dir.path().join(format!("broker-{id}.log"))
     }
 }
 
 impl Drop for LocalCluster {
     fn drop(&mut self) {
-        for (_, child) in &mut self.running {
+        for (_, child) in &mut self.running_brokers {
             // Ignore the error for a process that has already exited.
             let _ = child.kill();
         }
-        for (_, child) in &mut self.running {
+        for (_, child) in &mut self.running_brokers {
             let _ = child.wait();
         }
     }
@@ -307,7 +320,7 @@ impl Drop for LocalCluster {
 pub async fn connect(cluster: &mut LocalCluster, config: &Config) -> Result<Client, CliError> {
     let ended = async {
         loop {
-            if let Err(error) = cluster.check() {
+            if let Err(error) = cluster.check_running() {
                 return error;
             }
             sleep(POLL_INTERVAL).await;
@@ -332,10 +345,10 @@ pub async fn wait_for_leader(
 ) -> Result<BrokerId, CliError> {
     let start = Instant::now();
     loop {
-        cluster.check()?;
+        cluster.check_running()?;
         let rows: Vec<BrokerStatusRow> =
-            cluster_status::fetch_rows(client, &config.brokers, STATUS_TIMEOUT).await;
-        match cluster_status::leader(&rows) {
+            cluster_status::fetch_status_rows(client, &config.brokers, STATUS_TIMEOUT).await;
+        match cluster_status::find_quorum_leader(&rows) {
             Ok(leader) => return Ok(BrokerId(leader)),
             Err(error) if start.elapsed() > LEADER_TIMEOUT => {
                 let text = || format!("the brokers elected no leader within {} s", LEADER_TIMEOUT.as_secs());
@@ -352,7 +365,7 @@ fn last_lines(path: &Path) -> String {
     lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n")
 }
 
-fn cannot_create() -> String {
+fn cannot_create_message() -> String {
     "cannot create a cluster".to_owned()
 }
 
@@ -364,23 +377,23 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Runs a shell script in place of a broker, and waits until the script prints `ready`.
-    async fn cluster(dir: &Path, script: &str) -> LocalCluster {
+    async fn scripted_cluster(dir: &Path, script: &str) -> LocalCluster {
         let mut cluster = LocalCluster::create(dir, &free_addresses(1).unwrap()).unwrap();
-        let log = File::create(cluster.log(BROKER)).unwrap();
+        let log = File::create(cluster.log_path(BROKER)).unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", script]).stderr(log);
-        cluster.running.push((BROKER, command.spawn().unwrap()));
+        cluster.running_brokers.push((BROKER, command.spawn().unwrap()));
         let start = Instant::now();
-        while !cluster.last_lines(BROKER).contains("ready") {
+        while !cluster.last_log_lines(BROKER).contains("ready") {
             assert!(start.elapsed() < TIMEOUT, "the script did not print `ready`");
             sleep(POLL_INTERVAL).await;
         }
         cluster
     }
 
-    async fn stopped(script: &str) -> Result<(), CliError> {
+    async fn stop_scripted_broker(script: &str) -> Result<(), CliError> {
         let dir = tempfile::tempdir().unwrap();
-        let mut cluster = cluster(&dir.path().join("cluster"), script).await;
+        let mut cluster = scripted_cluster(&dir.path().join("cluster"), script).await;
         cluster.signal(BROKER, Signal::TERM).unwrap();
         cluster.wait_for_clean_exit(BROKER, TIMEOUT).await
     }
@@ -388,17 +401,19 @@ mod tests {
     #[tokio::test]
     async fn stopped_broker_must_exit_with_code_zero() {
         let after = "echo ready >&2; while :; do sleep 0.01; done";
-        stopped(&format!("trap 'exit 0' TERM; {after}")).await.unwrap();
-        let error = stopped(&format!("trap 'echo index out of bounds >&2; exit 101' TERM; {after}")).await;
+        stop_scripted_broker(&format!("trap 'exit 0' TERM; {after}")).await.unwrap();
+        let error =
+            stop_scripted_broker(&format!("trap 'echo index out of bounds >&2; exit 101' TERM; {after}"))
+                .await;
         let message = error.unwrap_err().to_string();
         assert!(
             message.starts_with("broker 1 was asked to stop, and exited with exit status: 101"),
             "{message}"
         );
         assert!(message.ends_with("index out of bounds"), "{message}");
-        let message = stopped(after).await.unwrap_err().to_string();
+        let message = stop_scripted_broker(after).await.unwrap_err().to_string();
         assert!(message.contains("signal: 15"), "{message}");
-        let message = stopped("echo ready >&2; exit 5").await.unwrap_err().to_string();
+        let message = stop_scripted_broker("echo ready >&2; exit 5").await.unwrap_err().to_string();
         assert!(message.contains("exit status: 5"), "just before: {message}");
     }
 }

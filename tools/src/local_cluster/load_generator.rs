@@ -43,7 +43,7 @@ pub(crate) struct LoadParams {
     /// Number of records per batch.
     pub(crate) batch_records: u64,
     /// Number of batches in flight.
-    pub(crate) in_flight: usize,
+    pub(crate) batches_in_flight: usize,
     /// Size of a record's value in bytes.
     pub(crate) record_bytes: u64,
     /// Duration of the measurement.
@@ -82,7 +82,8 @@ pub(crate) struct BenchRow {
 impl BenchRow {
     /// Summarizes the latencies of the batches that were committed within `elapsed`.
     pub(crate) fn new(load: LoadParams, mut latencies: Vec<Duration>, elapsed: Duration) -> Self {
-        let LoadParams { batch_records: batch, in_flight, record_bytes, latency, .. } = load;
+        let LoadParams { batch_records: batch, batches_in_flight: in_flight, record_bytes, latency, .. } =
+            load;
         let [rtt_ms, client_rtt_ms] =
             [latency.rtt, latency.client_rtt()].map(|rtt| rtt.as_micros() as f64 / 1e3);
         let (records, seconds) = (batch * latencies.len() as u64, elapsed.as_secs_f64());
@@ -98,8 +99,8 @@ impl BenchRow {
             records_per_second: records as f64 / seconds,
             limit_records_per_second: (rtt_ms > 0.0)
                 .then(|| records_in_flight * 1e3 / (rtt_ms + client_rtt_ms)),
-            p50_ms: 1e3 * quantile(&mut latencies, 0.5),
-            p99_ms: 1e3 * quantile(&mut latencies, 0.99),
+            p50_ms: 1e3 * quantile_seconds(&mut latencies, 0.5),
+            p99_ms: 1e3 * quantile_seconds(&mut latencies, 0.99),
         }
     }
 }
@@ -112,16 +113,18 @@ impl BenchRow {
 /// # Errors
 /// Fails if the producer cannot be opened, or if an append fails.
 pub(crate) async fn measure(client: &Client, load: LoadParams) -> Result<BenchRow, CliError> {
-    let content = batch(load.batch_records, load.record_bytes)?;
-    let producer = client.session(SESSION_TTL).in_flight(load.in_flight).open().await?;
+    let content = build_batch(load.batch_records, load.record_bytes)?;
+    let producer = client.anonymous_producer(SESSION_TTL).in_flight(load.batches_in_flight).open().await?;
     let run_for = async |duration: Duration| {
         let (start, is_first, mut latencies) = (Instant::now(), Cell::new(true), Vec::new());
         let should_continue = |now| is_first.replace(false) || now < start + duration;
-        run(&producer, &content, load.in_flight, should_continue, |ack| latencies.push(ack.latency()))
-            .await?;
+        send_batches(&producer, &content, load.batches_in_flight, should_continue, |ack| {
+            latencies.push(ack.latency());
+        })
+        .await?;
         Ok::<_, AppendError>((latencies, start.elapsed()))
     };
-    run_for(load.duration.mul_f64(WARM_UP_SHARE) + load.latency.slow_start()).await?;
+    run_for(load.duration.mul_f64(WARM_UP_SHARE) + load.latency.slow_start_duration()).await?;
     let (latencies, elapsed) = run_for(load.duration).await?;
     Ok(BenchRow::new(load, latencies, elapsed))
 }
@@ -134,7 +137,7 @@ pub struct BatchAck {
     /// When the batch was acknowledged.
     pub acked_at: Instant,
     /// Number of records in the batch.
-    pub records: u64,
+    pub record_count: u64,
 }
 
 impl BatchAck {
@@ -149,7 +152,7 @@ impl BatchAck {
 ///
 /// # Errors
 /// Returns the error of the first append that fails.
-pub async fn run(
+pub async fn send_batches(
     producer: &Producer,
     batch: &BatchBuilder,
     in_flight: usize,
@@ -175,7 +178,7 @@ pub async fn run(
         while let Some((sent_at, next, permit)) = sent_rx.recv().await {
             next.await?;
             drop(permit);
-            on_ack(BatchAck { sent_at, acked_at: Instant::now(), records: batch.count() as u64 });
+            on_ack(BatchAck { sent_at, acked_at: Instant::now(), record_count: batch.record_count() as u64 });
         }
         Ok(())
     };
@@ -183,7 +186,7 @@ pub async fn run(
 }
 
 /// Returns the given quantile of the latencies, in seconds.
-fn quantile(latencies: &mut [Duration], share: f64) -> f64 {
+fn quantile_seconds(latencies: &mut [Duration], share: f64) -> f64 {
     let at = (latencies.len() as f64 * share) as usize;
     match latencies.len() {
         0 => 0.0,
@@ -195,14 +198,14 @@ fn quantile(latencies: &mut [Duration], share: f64) -> f64 {
 ///
 /// # Errors
 /// Fails with a usage error if the batch does not fit into a request.
-pub fn batch(records: u64, size: u64) -> Result<BatchBuilder, CliError> {
+pub fn build_batch(records: u64, size: u64) -> Result<BatchBuilder, CliError> {
     let mut value = vec![0; usize::try_from(size).expect("the record size is bounded")];
     ChaCha8Rng::seed_from_u64(CONTENT_SEED).fill_bytes(&mut value);
     let mut builder = BatchBuilder::new();
     for _ in 0..records {
         builder.push_value(None, &value, 0).map_err(|_| {
             let (records, bytes) = (format_count(records, "record"), format_count(size, "byte"));
-            CliExitCode::Usage.because(format!(
+            CliExitCode::Usage.with_message(format!(
                 "{records} of {bytes} each do not fit one request: a batch is limited to {BATCH_BYTES_MAX} bytes"
             ))
         })?;
@@ -216,9 +219,9 @@ mod tests {
 
     #[test]
     fn oversized_batch_is_rejected_with_its_size() {
-        assert_eq!(batch(1024, 256).unwrap().count(), 1024);
-        let error = batch(8192, 256).unwrap_err().to_string();
+        assert_eq!(build_batch(1024, 256).unwrap().record_count(), 1024);
+        let error = build_batch(8192, 256).unwrap_err().to_string();
         assert!(error.starts_with("8,192 records of 256 bytes each do not fit"), "{error}");
-        assert!(batch(1, 2 << 20).is_err());
+        assert!(build_batch(1, 2 << 20).is_err());
     }
 }

@@ -49,7 +49,7 @@ impl NetworkLatency {
     }
 
     /// Returns how long a load must run until QUIC's slow start no longer limits it.
-    pub fn slow_start(self) -> Duration {
+    pub fn slow_start_duration(self) -> Duration {
         self.rtt * SLOW_START_ROUND_TRIPS
     }
 }

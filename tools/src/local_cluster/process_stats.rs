@@ -1,7 +1,7 @@
 //! Reads the CPU time, disk writes and memory of broker processes.
 
 use procfs::{ProcResult, process::Process};
-use sequor_cli_common::exit_codes::{CliError, cannot};
+use sequor_cli_common::exit_codes::{CliError, cannot_error};
 
 /// Microseconds in a second.
 const SECOND_US: u64 = 1_000_000;
@@ -25,8 +25,9 @@ impl ProcessStats {
     pub fn read(processes: &[u32]) -> Result<Self, CliError> {
         let mut all = Self::default();
         for process in processes {
-            all.add_process(*process)
-                .map_err(cannot(format_args!("read the resource usage of the broker process {process}")))?;
+            all.add_process(*process).map_err(cannot_error(format_args!(
+                "read the resource usage of the broker process {process}"
+            )))?;
         }
         Ok(all)
     }

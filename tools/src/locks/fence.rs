@@ -17,7 +17,7 @@ use sequor_client::{
 };
 use serde::Serialize;
 
-use crate::command_line::fence_scope_arg::{format_scope, scope};
+use crate::command_line::fence_scope_arg::{format_scope, parse_scope};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -52,7 +52,7 @@ Examples:
   sequor fence remove producer:import --yes")]
     Remove {
         /// The fenced scope, as given to `sequor lock --fence`.
-        #[arg(value_parser = scope)]
+        #[arg(value_parser = parse_scope)]
         scope: FenceScope,
         /// Confirm the removal.
         #[arg(long)]
@@ -71,7 +71,7 @@ struct FenceJson {
 
 pub(crate) async fn run(args: FenceArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if let FenceCommand::Remove { yes: false, .. } = args.command {
-        return Err(CliExitCode::Usage.because(
+        return Err(CliExitCode::Usage.with_message(
             "the fence was not removed: without the fence, the lock holder is no longer the only writer. Pass \
              --yes to confirm",
         ));
@@ -79,8 +79,8 @@ pub(crate) async fn run(args: FenceArgs, global: &GlobalArgs) -> Result<(), CliE
     let client = connection::connect(global).await?;
     let work = async {
         match args.command {
-            FenceCommand::List { output } => list(&client, output).await,
-            FenceCommand::Remove { scope, .. } => remove(&client, scope).await,
+            FenceCommand::List { output } => list_fences(&client, output).await,
+            FenceCommand::Remove { scope, .. } => remove_fence(&client, scope).await,
         }
     };
     cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await?;
@@ -88,10 +88,10 @@ pub(crate) async fn run(args: FenceArgs, global: &GlobalArgs) -> Result<(), CliE
     Ok(())
 }
 
-async fn list(client: &Client, format: OutputFormat) -> Result<(), CliError> {
+async fn list_fences(client: &Client, format: OutputFormat) -> Result<(), CliError> {
     let mut output = BufferedStdout::new();
     let mut table = Table::new(["scope", "fencing token", "lease", "state"]);
-    for FenceStatus { scope, token, lease, is_held } in client.fences().await? {
+    for FenceStatus { scope, token, lease, is_held } in client.fences().list().await? {
         let scope = format_scope(&scope);
         if format == OutputFormat::Json {
             output.push_json(&FenceJson { scope, fencing_token: token.0, lease: lease.0, held: is_held });
@@ -102,17 +102,17 @@ async fn list(client: &Client, format: OutputFormat) -> Result<(), CliError> {
         } else {
             (RowStyle::Bad, "not held: all writes are rejected")
         };
-        table.row(style, [sanitize(&scope), token.to_string(), lease.to_string(), state.to_owned()]);
+        table.add_row(style, [sanitize(&scope), token.to_string(), lease.to_string(), state.to_owned()]);
     }
     if format == OutputFormat::Table {
-        output.buffer().extend_from_slice(table.text(1..3).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(1..3).as_bytes());
     }
     output.flush().await
 }
 
-async fn remove(client: &Client, scope: FenceScope) -> Result<(), CliError> {
-    match client.remove_fence(scope.clone()).await? {
+async fn remove_fence(client: &Client, scope: FenceScope) -> Result<(), CliError> {
+    match client.fences().remove(scope.clone()).await? {
         true => Ok(()),
-        false => Err(CliExitCode::Precondition.because(format!("there is no fence on {scope}"))),
+        false => Err(CliExitCode::Precondition.with_message(format!("there is no fence on {scope}"))),
     }
 }

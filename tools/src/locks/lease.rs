@@ -6,12 +6,12 @@ use bytes::Bytes;
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
-    global_flags::{GlobalArgs, OutputFormat, lease_ttl, number},
+    global_flags::{GlobalArgs, OutputFormat, parse_lease_ttl, parse_number},
     signals::ShutdownSignalListener,
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::plain_count,
+        humanize::format_plain_count,
         sanitize::sanitize,
         table::{RowStyle, Table},
     },
@@ -52,7 +52,7 @@ Examples:
   sequor lease grant 30s")]
     Grant {
         /// Time after which the lease expires without a keep-alive: from 500ms to 10years.
-        #[arg(value_parser = lease_ttl)]
+        #[arg(value_parser = parse_lease_ttl)]
         ttl: Duration,
     },
     /// Keep a lease alive until you stop this command.
@@ -65,7 +65,7 @@ Examples:
   sequor lease keepalive 42 --once")]
     Keepalive {
         /// Id of the lease.
-        #[arg(value_parser = number)]
+        #[arg(value_parser = parse_number)]
         lease: u64,
         /// Renew the lease once and exit.
         #[arg(long)]
@@ -82,7 +82,7 @@ Examples:
   sequor lease list -o json | jq 'select(.ttl_ms == 3600000).lease' | xargs sequor lease revoke")]
     Revoke {
         /// Ids of the leases.
-        #[arg(value_name = "LEASE", value_parser = number, required_unless_present = "unused")]
+        #[arg(value_name = "LEASE", value_parser = parse_number, required_unless_present = "unused")]
         leases: Vec<u64>,
         /// Revoke all granted leases that have no keys.
         #[arg(long, conflicts_with = "leases")]
@@ -98,7 +98,7 @@ Examples:
   sequor lease ttl 42 -o json | jq .remaining_ms")]
     Ttl {
         /// Id of the lease.
-        #[arg(value_parser = number)]
+        #[arg(value_parser = parse_number)]
         lease: u64,
         /// Output format.
         #[arg(short, long, default_value = "table")]
@@ -123,7 +123,7 @@ Examples:
 
 pub(crate) async fn run(args: LeaseArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if let LeaseCommand::Revoke { unused: true, yes: false, .. } = args.command {
-        return Err(CliExitCode::Usage.because(
+        return Err(CliExitCode::Usage.with_message(
             "nothing was revoked: this would revoke every granted lease that has no keys. Pass --yes to confirm",
         ));
     }
@@ -131,16 +131,18 @@ pub(crate) async fn run(args: LeaseArgs, global: &GlobalArgs) -> Result<(), CliE
     let mut output = BufferedStdout::new();
     let work = async {
         match args.command {
-            LeaseCommand::Grant { ttl } => output.line(&client.grant(ttl).await?.to_string()),
+            LeaseCommand::Grant { ttl } => output.push_line(&client.leases().grant(ttl).await?.to_string()),
             LeaseCommand::Keepalive { lease, once } => keep_alive(&client, ProducerId(lease), once).await?,
-            LeaseCommand::Revoke { unused: true, .. } => revoke_unused(&client).await?,
+            LeaseCommand::Revoke { unused: true, .. } => revoke_unused_leases(&client).await?,
             LeaseCommand::Revoke { leases, .. } => {
                 revoke(&client, leases.into_iter().map(ProducerId).collect()).await?;
             }
             LeaseCommand::Ttl { lease, output: format } => {
-                ttl(&client, ProducerId(lease), format, &mut output).await?;
+                print_lease_ttl(&client, ProducerId(lease), format, &mut output).await?;
             }
-            LeaseCommand::List { all, output: format } => list(&client, all, format, &mut output).await?,
+            LeaseCommand::List { all, output: format } => {
+                list_leases(&client, all, format, &mut output).await?;
+            }
         }
         output.flush().await
     };
@@ -159,7 +161,7 @@ async fn keep_alive(client: &Client, session: ProducerId, once: bool) -> Result<
                 Err(CallError::TimedOut { .. } | CallError::Unknown { .. }) if !once => continue,
                 alive => alive?,
             },
-            interruption = interruptions.next() => return Err(interruption.as_code()),
+            interruption = interruptions.next() => return Err(interruption.to_silent_exit()),
         };
         let ttl_ms = alive.ttls_ms.first().copied().unwrap_or_default();
         if ttl_ms == 0 {
@@ -170,7 +172,7 @@ async fn keep_alive(client: &Client, session: ProducerId, once: bool) -> Result<
         }
         tokio::select! {
             () = sleep(Duration::from_millis(ttl_ms) / 3) => {}
-            interruption = interruptions.next() => return Err(interruption.as_code()),
+            interruption = interruptions.next() => return Err(interruption.to_silent_exit()),
         }
     }
 }
@@ -202,7 +204,7 @@ async fn revoke(client: &Client, leases: Vec<ProducerId>) -> Result<(), CliError
             ended.expect("a revocation does not panic")?;
         }
         let client = client.clone();
-        revocations.spawn(async move { client.revoke(lease.into()).await });
+        revocations.spawn(async move { client.leases().revoke(lease.into()).await });
     }
     while let Some(ended) = revocations.join_next().await {
         ended.expect("a revocation does not panic")?;
@@ -211,14 +213,14 @@ async fn revoke(client: &Client, leases: Vec<ProducerId>) -> Result<(), CliError
 }
 
 /// Returns the request for one page of leases. It fetches one key per lease, to show whether the lease has any.
-fn page_from(from: ProducerId) -> ListLeasesRequest {
+fn lease_page_request(from: ProducerId) -> ListLeasesRequest {
     ListLeasesRequest { from, limit: PAGE_LIMIT, keys_from: Bytes::new(), keys: 1 }
 }
 
-async fn revoke_unused(client: &Client) -> Result<(), CliError> {
+async fn revoke_unused_leases(client: &Client) -> Result<(), CliError> {
     let (mut next, mut count) = (Some(ProducerId(0)), 0);
     while let Some(from) = next {
-        let page = client.call(page_from(from)).await?;
+        let page = client.call(lease_page_request(from)).await?;
         let unused = page
             .leases
             .iter()
@@ -228,18 +230,18 @@ async fn revoke_unused(client: &Client) -> Result<(), CliError> {
         revoke(client, unused).await?;
         next = page.next;
     }
-    buffered_stdout::print_best_effort(&format!("{} revoked\n", plain_count(count, "lease")))
+    buffered_stdout::print_best_effort(&format!("{} revoked\n", format_plain_count(count, "lease")))
 }
 
-async fn ttl(
+async fn print_lease_ttl(
     client: &Client,
     session: ProducerId,
     format: OutputFormat,
     output: &mut BufferedStdout,
 ) -> Result<(), CliError> {
     let page = async |keys_from| {
-        let page = client.call(ListLeasesRequest::one(session, keys_from)).await?;
-        page.only(session).map_err(CallError::Rejected)
+        let page = client.call(ListLeasesRequest::for_session(session, keys_from)).await?;
+        page.into_lease_info(session).map_err(CallError::Rejected)
     };
     let mut info = page(Bytes::new()).await?;
     while let Some(from) = info.next.take() {
@@ -259,14 +261,14 @@ async fn ttl(
         return Ok(());
     }
     let mut facts = Table::new(["lease", &session.to_string()]);
-    facts.row(RowStyle::Plain, ["ttl".to_owned(), format_ms(info.ttl_ms)]);
-    facts.row(RowStyle::Plain, ["remaining".to_owned(), format_ms(info.remaining_ms)]);
-    keys.iter().for_each(|key| facts.row(RowStyle::Plain, ["key".to_owned(), sanitize(key)]));
-    output.buffer().extend_from_slice(facts.text(0..0).as_bytes());
+    facts.add_row(RowStyle::Plain, ["ttl".to_owned(), format_ms(info.ttl_ms)]);
+    facts.add_row(RowStyle::Plain, ["remaining".to_owned(), format_ms(info.remaining_ms)]);
+    keys.iter().for_each(|key| facts.add_row(RowStyle::Plain, ["key".to_owned(), sanitize(key)]));
+    output.buffer().extend_from_slice(facts.render_text(0..0).as_bytes());
     Ok(())
 }
 
-async fn list(
+async fn list_leases(
     client: &Client,
     all: bool,
     format: OutputFormat,
@@ -275,7 +277,7 @@ async fn list(
     let mut table = Table::new(["lease", "ttl", "remaining", "used by", "keys"]);
     let mut next = Some(ProducerId(0));
     while let Some(from) = next {
-        let page = client.call(page_from(from)).await?;
+        let page = client.call(lease_page_request(from)).await?;
         let selected = page.leases.iter().filter(|lease| all || lease.purpose == SessionPurpose::Lease);
         for &LeaseInfo { session, ttl_ms, remaining_ms: left_ms, purpose, ref keys, .. } in selected {
             let (lease, has_keys) = (session.0, !keys.is_empty());
@@ -294,13 +296,16 @@ async fn list(
                 SessionPurpose::Lease => "user",
             };
             let (of, keys) = (of.to_owned(), if has_keys { "yes" } else { "none" }.to_owned());
-            table.row(RowStyle::Plain, [lease.to_string(), format_ms(ttl_ms), format_ms(left_ms), of, keys]);
+            table.add_row(
+                RowStyle::Plain,
+                [lease.to_string(), format_ms(ttl_ms), format_ms(left_ms), of, keys],
+            );
         }
         output.flush_if_full().await?;
         next = page.next;
     }
     if format == OutputFormat::Table {
-        output.buffer().extend_from_slice(table.text(0..3).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(0..3).as_bytes());
     }
     Ok(())
 }

@@ -12,11 +12,11 @@ use std::{
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
-    global_flags::{GlobalArgs, OutputFormat, session_ttl},
+    global_flags::{GlobalArgs, OutputFormat, parse_session_ttl},
     signals::ShutdownSignalListener,
     terminal::{
         buffered_stdout::{self, BufferedStdout, StdoutCloseWatcher},
-        cluster_wait_notice::{self, NOTICE_DELAY, WaitNoticeDelay, notice},
+        cluster_wait_notice::{self, NOTICE_DELAY, WaitNoticeDelay, print_wait_notice},
         sanitize::sanitize,
         table::{RowStyle, Table},
     },
@@ -28,7 +28,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::{
-    command_line::fence_scope_arg::{format_scope, scope},
+    command_line::fence_scope_arg::{format_scope, parse_scope},
     supervisor::{self, CommandArgs, WaitArgs},
 };
 
@@ -125,11 +125,11 @@ pub(crate) struct ElectArgs {
 #[derive(Debug, clap::Args)]
 struct AcquireArgs {
     /// Lease TTL: how long waiters wait if this machine or its connection fails. From 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_session_ttl)]
     ttl: Duration,
 
     /// Allow only the holder to write to this scope: a key prefix, producer:NAME, topic:NAME or log. Can be repeated.
-    #[arg(long, value_name = "SCOPE", value_parser = scope)]
+    #[arg(long, value_name = "SCOPE", value_parser = parse_scope)]
     fence: Vec<FenceScope>,
 
     #[command(flatten)]
@@ -142,7 +142,7 @@ struct AcquireArgs {
 impl AcquireArgs {
     fn lock_builder(&self, client: &Client, name: &str, value: String) -> LockBuilder {
         let locking = client.lock(name).ttl(self.ttl).value(value);
-        let locking = self.wait.time().into_iter().fold(locking, LockBuilder::wait);
+        let locking = self.wait.max_wait().into_iter().fold(locking, LockBuilder::wait);
         self.fence.iter().fold(locking, |locking, scope| match scope {
             // Only the explicit form `keys:` parses to the empty prefix.
             FenceScope::Prefix(prefix) if prefix.is_empty() => locking.fence_all_keys(),
@@ -157,7 +157,7 @@ pub(crate) async fn run(args: LockArgs, global: &GlobalArgs) -> Result<(), CliEr
         return cluster_wait_notice::with_outage_notices(
             &client,
             WaitNoticeDelay::Interactive,
-            show(&client, &args.name, args.output),
+            show_lock(&client, &args.name, args.output),
         )
         .await;
     }
@@ -168,7 +168,7 @@ pub(crate) async fn run(args: LockArgs, global: &GlobalArgs) -> Result<(), CliEr
         match locking.acquire().await {
             Err(error @ (LockError::Held { .. } | LockError::TimedOut)) => {
                 // Print the message here, because `CliError::Code` carries only the exit code.
-                let _reported = CliError::from(error).report("sequor");
+                let _reported = CliError::from(error).print_to_stderr("sequor");
                 Err(CliError::Code(args.conflict_exit_code))
             }
             taken => Ok(taken?),
@@ -199,11 +199,11 @@ async fn acquire_lock(
         // tolerated.
         let reached = async { client.end().await.err().filter(CallError::is_outage).map_or(Ok(()), Err) };
         if !global.tokens.is_empty() {
-            let holders = client.holders(name).await?;
+            let holders = client.locks().holders(name).await?;
             let is_own =
                 |holder: &LockQueueEntry| holder.token.is_some_and(|token| global.tokens.contains(&token.0));
             if !holders.is_empty() && holders.iter().all(is_own) {
-                return Err(CliExitCode::Usage.because(format!(
+                return Err(CliExitCode::Usage.with_message(format!(
                     "this command would deadlock: it is nested inside a command that already holds the lock \
                      {name}"
                 )));
@@ -220,12 +220,12 @@ async fn acquire_lock(
         // quota.
         let holders = loop {
             sleep(NOTICE_DELAY).await;
-            match client.holders(name).await {
+            match client.locks().holders(name).await {
                 Ok(holders) if !holders.is_empty() => break holders,
                 _ => {}
             }
         };
-        notice(&format!("waiting for {name}: {}", LockError::Held { holders }));
+        print_wait_notice(&format!("waiting for {name}: {}", LockError::Held { holders }));
         pending::<Infallible>().await
     };
     tokio::select! {
@@ -265,7 +265,7 @@ pub(crate) async fn elect(args: ElectArgs, global: &GlobalArgs) -> Result<(), Cl
         return cluster_wait_notice::with_outage_notices(
             &client,
             WaitNoticeDelay::Always,
-            observe(&client, &args.name, args.output),
+            observe_holder(&client, &args.name, args.output),
         )
         .await;
     }
@@ -306,7 +306,7 @@ async fn hold_until_signal(
         () = lock.lost() => Err(LockError::Lost.into()),
         interruption = interruptions.next() => {
             drop(lock);
-            close_and_fail(client, interruption.as_code()).await
+            close_and_fail(client, interruption.to_silent_exit()).await
         }
     }
 }
@@ -338,20 +338,20 @@ struct RejectedWriteJson {
 
 impl<'a> LockEntryJson<'a> {
     fn new(entry: &'a LockQueueEntry) -> Self {
-        let LockQueueEntry { lease, value, token, since, .. } = entry;
+        let LockQueueEntry { lease, value, token, enqueued_revision, .. } = entry;
         let value = String::from_utf8_lossy(value);
         Self {
             value,
             lease: lease.0,
             fencing_token: token.map(|token| token.0),
-            since_revision: since.0,
+            since_revision: enqueued_revision.0,
             rejected: None,
         }
     }
 }
 
-async fn observe(client: &Client, name: &str, format: OutputFormat) -> Result<(), CliError> {
-    let mut observer = client.observe(name).await?;
+async fn observe_holder(client: &Client, name: &str, format: OutputFormat) -> Result<(), CliError> {
+    let mut observer = client.locks().watch_holder(name).await?;
     let (reader, mut output) = (StdoutCloseWatcher::start(), BufferedStdout::new());
     loop {
         let leader = tokio::select! {
@@ -360,19 +360,19 @@ async fn observe(client: &Client, name: &str, format: OutputFormat) -> Result<()
         };
         match (format, &leader) {
             (OutputFormat::Json, _) => output.push_json(&leader.as_ref().map(LockEntryJson::new)),
-            (OutputFormat::Table, None) => output.line("no leader"),
+            (OutputFormat::Table, None) => output.push_line("no leader"),
             (OutputFormat::Table, Some(leader)) => {
-                output.line(&sanitize(&String::from_utf8_lossy(&leader.value)));
+                output.push_line(&sanitize(&String::from_utf8_lossy(&leader.value)));
             }
         }
         output.flush().await?;
     }
 }
 
-async fn show(client: &Client, name: &str, format: OutputFormat) -> Result<(), CliError> {
-    let entries = client.lock_entries(name).await?;
-    let superseded = client.stale_holders(name).await?;
-    let fences = client.fences().await?;
+async fn show_lock(client: &Client, name: &str, format: OutputFormat) -> Result<(), CliError> {
+    let entries = client.locks().entries(name).await?;
+    let superseded = client.locks().stale_holders(name).await?;
+    let fences = client.fences().list().await?;
     let mut output = BufferedStdout::new();
     let mut table = Table::new(["lease", "fencing token", "since revision", "owner", "scope"]);
     for entry in &entries {
@@ -387,8 +387,8 @@ async fn show(client: &Client, name: &str, format: OutputFormat) -> Result<(), C
         let own = fences.iter().filter(|guard| guard.lease == entry.lease);
         let own: Vec<_> = own.map(|guard| sanitize(&format_scope(&guard.scope))).collect();
         let owner = sanitize(&String::from_utf8_lossy(&entry.value));
-        let (lease, since) = (entry.lease.to_string(), entry.since.to_string());
-        table.row(style, [lease, token, since, owner, own.join(", ")]);
+        let (lease, since) = (entry.lease.to_string(), entry.enqueued_revision.to_string());
+        table.add_row(style, [lease, token, since, owner, own.join(", ")]);
     }
     for StaleLockHolder { entry, scope, at_ms, .. } in &superseded {
         let scope = format_scope(scope);
@@ -403,13 +403,16 @@ async fn show(client: &Client, name: &str, format: OutputFormat) -> Result<(), C
         let rejected = format!("{}: rejected at {}", sanitize(&scope), humantime::format_rfc3339_seconds(at));
         let token = entry.token.map_or_else(String::new, |token| token.to_string());
         let owner = sanitize(&String::from_utf8_lossy(&entry.value)) + " (former holder)";
-        table.row(RowStyle::Bad, [entry.lease.to_string(), token, entry.since.to_string(), owner, rejected]);
+        table.add_row(
+            RowStyle::Bad,
+            [entry.lease.to_string(), token, entry.enqueued_revision.to_string(), owner, rejected],
+        );
     }
     if format == OutputFormat::Table && entries.is_empty() {
-        output.line("no holders and no waiters");
+        output.push_line("no holders and no waiters");
     }
     if format == OutputFormat::Table && !(entries.is_empty() && superseded.is_empty()) {
-        output.buffer().extend_from_slice(table.text(0..3).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(0..3).as_bytes());
     }
     output.flush().await
 }

@@ -5,11 +5,11 @@ use std::{convert::Infallible, fs, future::pending, time::Duration};
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
-    global_flags::{GlobalArgs, OutputFormat, duration, printable_name},
+    global_flags::{GlobalArgs, OutputFormat, parse_duration, parse_printable_name},
     signals::ShutdownSignalListener,
     terminal::{
         buffered_stdout::{self, BufferedStdout},
-        cluster_wait_notice::{self, NOTICE_DELAY, WaitNoticeDelay, notice},
+        cluster_wait_notice::{self, NOTICE_DELAY, WaitNoticeDelay, print_wait_notice},
         humanize::format_timestamp,
         sanitize::sanitize,
         table::{RowStyle, Table},
@@ -54,7 +54,7 @@ Examples:
         #[arg(long, conflicts_with = "wait")]
         no_wait: bool,
         /// Maximum time to wait, such as 30min. Default: no limit.
-        #[arg(long, value_name = "TIME", value_parser = duration)]
+        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         wait: Option<Duration>,
     },
     /// Release this machine's reboot slot, so that the next machine can reboot.
@@ -94,14 +94,14 @@ Examples:
 #[derive(Debug, clap::Args)]
 struct FleetArgs {
     /// Name of the fleet. Each fleet has its own slots.
-    #[arg(long, value_name = "NAME", default_value = "all", value_parser = printable_name)]
+    #[arg(long, value_name = "NAME", default_value = "all", value_parser = parse_printable_name)]
     fleet: String,
 }
 
 #[derive(Debug, clap::Args)]
 struct HostArgs {
     /// Name of this machine in the fleet. Default: the host name.
-    #[arg(long, value_name = "NAME", value_parser = printable_name)]
+    #[arg(long, value_name = "NAME", value_parser = parse_printable_name)]
     machine: Option<String>,
 
     #[command(flatten)]
@@ -109,7 +109,7 @@ struct HostArgs {
 }
 
 impl HostArgs {
-    fn machine(&self) -> Result<HostIdentity, CliError> {
+    fn host_identity(&self) -> Result<HostIdentity, CliError> {
         let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
         // Identify the machine by its machine id as well, so that two machines with the same host name do not share a
         // slot.
@@ -117,7 +117,7 @@ impl HostArgs {
         let id = id.trim();
         // Machine images ship with an empty or uninitialized machine id.
         if self.machine.is_none() && (id.is_empty() || id == "uninitialized") {
-            return Err(CliExitCode::Usage.because(
+            return Err(CliExitCode::Usage.with_message(
                 "/etc/machine-id is empty or uninitialized, so machines with the same host name cannot be \
                  distinguished: pass a unique name with --machine",
             ));
@@ -128,7 +128,7 @@ impl HostArgs {
 
 pub(crate) async fn run(args: RebootLockArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if let RebootLockCommand::Remove { machine, yes: false, .. } = args.command {
-        return Err(CliExitCode::Usage.because(format!(
+        return Err(CliExitCode::Usage.with_message(format!(
             "the reboot slot was not released: if {machine} is still rebooting, releasing its slot could let too \
              many machines be down at once. Pass --yes to confirm"
         )));
@@ -139,7 +139,8 @@ pub(crate) async fn run(args: RebootLockArgs, global: &GlobalArgs) -> Result<(),
         match args.command {
             RebootLockCommand::Take { host_args, slots, no_wait, wait } => {
                 let wait = if no_wait { Some(Duration::ZERO) } else { wait };
-                let (lock, machine) = (client.reboot_lock(&host_args.fleet.fleet), host_args.machine()?);
+                let (lock, machine) =
+                    (client.reboot_lock(&host_args.fleet.fleet), host_args.host_identity()?);
                 tokio::select! {
                     taken = lock.acquire(&machine, slots, wait) => taken?,
                     never = log_when_waiting(&lock) => match never {},
@@ -147,7 +148,7 @@ pub(crate) async fn run(args: RebootLockArgs, global: &GlobalArgs) -> Result<(),
                 buffered_stdout::print_best_effort(&format!("{} may go down\n", sanitize(&machine.name)))
             }
             RebootLockCommand::Release { host_args } => {
-                let machine = host_args.machine()?;
+                let machine = host_args.host_identity()?;
                 let had_one = client.reboot_lock(&host_args.fleet.fleet).release(&machine).await?;
                 let next = if had_one { "is back: the next machine may go down" } else { "had no slot" };
                 buffered_stdout::print_best_effort(&format!(
@@ -161,7 +162,7 @@ pub(crate) async fn run(args: RebootLockArgs, global: &GlobalArgs) -> Result<(),
                 match client.reboot_lock(fleet.fleet).remove(&machine).await? {
                     true => Ok(()),
                     false => Err(CliExitCode::Precondition
-                        .because(format!("{machine} has no slot in the reboot lock"))),
+                        .with_message(format!("{machine} has no slot in the reboot lock"))),
                 }
             }
         }
@@ -184,7 +185,7 @@ async fn log_when_waiting(lock: &RebootLock) -> Infallible {
     if let Ok(down) = lock.holders().await {
         let all =
             down.iter().map(|down| format!("{} since {}", down.host.name, format_timestamp(down.since_ms)));
-        notice(&format!(
+        print_wait_notice(&format!(
             "waiting until this machine may go down. Down: {}",
             all.collect::<Vec<_>>().join(", ")
         ));
@@ -211,10 +212,10 @@ async fn list(lock: &RebootLock, format: OutputFormat) -> Result<(), CliError> {
         }
         let state = down_since_ms
             .map_or("waiting".to_owned(), |since| format!("may be down since {}", format_timestamp(since)));
-        table.row(RowStyle::Plain, [sanitize(&machine), state]);
+        table.add_row(RowStyle::Plain, [sanitize(&machine), state]);
     }
     if format == OutputFormat::Table {
-        output.buffer().extend_from_slice(table.text(0..0).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(0..0).as_bytes());
     }
     output.flush().await
 }

@@ -14,7 +14,7 @@ use sequor_cli_common::{
     signals::ShutdownSignal,
     terminal::{
         buffered_stdout::BufferedStdout,
-        humanize::{format_range, plain_count},
+        humanize::{format_plain_count, format_range},
         sanitize::sanitize,
         shell_quoting, stderr,
     },
@@ -48,7 +48,7 @@ pub(crate) struct InFlightBatch {
     /// The pending acknowledgement. `None` with `--acks none`.
     pub(crate) acknowledgement: Option<AckFuture>,
     /// Number of records in the batch.
-    pub(crate) records: u32,
+    pub(crate) record_count: u32,
     /// Number of input bytes that had been read when the batch was sent.
     pub(crate) input_bytes_read: u64,
 }
@@ -59,13 +59,13 @@ pub(crate) struct AppendInvocation {
     /// Name of the producer, or `#` and its id if it is anonymous.
     pub(crate) producer: String,
     /// The noun for an input record in messages: "line" or "record".
-    pub(crate) noun: &'static str,
+    pub(crate) record_noun: &'static str,
     /// The producer's id and epoch.
-    pub(crate) identity: (ProducerId, Epoch),
+    pub(crate) producer_id_and_epoch: (ProducerId, Epoch),
     /// Number of the producer's records that were in the log before this run.
-    pub(crate) already_written: u64,
+    pub(crate) records_already_written: u64,
     /// Number of the producer's newest records that were compared with the input.
-    pub(crate) compared: u64,
+    pub(crate) records_compared: u64,
     /// The input records that were skipped as too long. They get no sequence number.
     pub(crate) skipped: SkippedRecords,
     /// How the input relates to the producer's earlier records.
@@ -120,12 +120,12 @@ pub(crate) struct AckTracker {
     invocation: AppendInvocation,
     output_format: AckOutputFormat,
     progress: ProgressBar,
-    start: Instant,
-    records: u64,
-    batches: u64,
-    duplicates: u64,
+    started_at: Instant,
+    acked_records: u64,
+    acked_batches: u64,
+    duplicate_batches: u64,
     /// The first and last offset written by this run.
-    offsets: Option<(u64, u64)>,
+    first_and_last_offset: Option<(u64, u64)>,
 }
 
 impl AckTracker {
@@ -133,17 +133,17 @@ impl AckTracker {
     pub(crate) fn new(run: AppendInvocation, bytes: Option<u64>, print: AckOutputFormat) -> Self {
         // A progress bar and JSON lines on the same terminal would garble each other.
         let prints = matches!(print, AckOutputFormat::Json) && io::stdout().is_terminal();
-        let progress = if prints { ProgressBar::hidden() } else { progress(bytes) };
-        let start = Instant::now();
+        let progress = if prints { ProgressBar::hidden() } else { new_progress_bar(bytes) };
+        let started_at = Instant::now();
         Self {
             invocation: run,
             output_format: print,
             progress,
-            start,
-            records: 0,
-            batches: 0,
-            duplicates: 0,
-            offsets: None,
+            started_at,
+            acked_records: 0,
+            acked_batches: 0,
+            duplicate_batches: 0,
+            first_and_last_offset: None,
         }
     }
 
@@ -173,7 +173,7 @@ impl AckTracker {
         client: &Client,
         output: &mut BufferedStdout,
     ) -> Result<(), CliError> {
-        while let Some(InFlightBatch { acknowledgement, records, input_bytes_read: read }) =
+        while let Some(InFlightBatch { acknowledgement, record_count, input_bytes_read: read }) =
             in_flight.recv().await
         {
             let receipt = match acknowledgement {
@@ -181,19 +181,19 @@ impl AckTracker {
                     Ok(receipt) => Some(receipt),
                     Err(error) => {
                         in_flight.close();
-                        let mut sent = self.records + u64::from(records);
+                        let mut sent = self.acked_records + u64::from(record_count);
                         while let Some(behind) = in_flight.recv().await {
-                            sent += u64::from(behind.records);
+                            sent += u64::from(behind.record_count);
                         }
                         return Err(self.resolve_failure(client, sent, error).await);
                     }
                 },
                 None => None,
             };
-            self.record_ack(records, receipt.as_ref());
+            self.record_ack(record_count, receipt.as_ref());
             self.progress.set_position(read);
             if self.output_format == AckOutputFormat::Json {
-                output.push_json(&BatchAckJson::new(records, receipt.as_ref()));
+                output.push_json(&BatchAckJson::new(record_count, receipt.as_ref()));
                 // Another program may be waiting for these lines, so flush before waiting for the next batch.
                 let printed =
                     if in_flight.is_empty() { output.flush().await } else { output.flush_if_full().await };
@@ -208,25 +208,26 @@ impl AckTracker {
     }
 
     fn record_ack(&mut self, records: u32, receipt: Option<&AppendAck>) {
-        self.records += u64::from(records);
-        self.batches += 1;
+        self.acked_records += u64::from(records);
+        self.acked_batches += 1;
         let Some(receipt) = receipt else { return };
-        self.duplicates += u64::from(receipt.duplicate);
+        self.duplicate_batches += u64::from(receipt.duplicate);
         let (first, last) = printed_offsets(receipt);
-        self.offsets = Some((self.offsets.map_or(first, |(first, _)| first), last));
+        self.first_and_last_offset =
+            Some((self.first_and_last_offset.map_or(first, |(first, _)| first), last));
     }
 
     /// Returns the error for records that were acknowledged early (`--acks leader` or `none`) and then lost.
-    pub(crate) fn lost(run: &AppendInvocation, lost: LostRecordRange) -> CliError {
+    pub(crate) fn lost_records_error(run: &AppendInvocation, lost: LostRecordRange) -> CliError {
         if run.mode == AppendMode::Missing {
-            return CliError::from(lost.error).context(unfinished_missing(run));
+            return CliError::from(lost.error).context(unfinished_missing_mode_message(run));
         }
-        let before = if run.mode == AppendMode::Continue { run.already_written } else { 0 };
+        let before = if run.mode == AppendMode::Continue { run.records_already_written } else { 0 };
         let [first, last] =
             [lost.first, lost.last].map(|sequence| run.skipped.input_position(sequence.0 - before + 1));
         CliError::from(lost.error).context(format!(
             "{}s {first} to {last} of this input were sent, but may not have been written",
-            run.noun
+            run.record_noun
         ))
     }
 
@@ -246,16 +247,17 @@ impl AckTracker {
     /// Returns the message for a batch that failed or has an unknown outcome. `resolved` is the final number of written
     /// records, if it is known.
     fn failure_message(&self, error: &AppendError, resolved: Option<u64>) -> String {
-        let (AppendInvocation { producer, noun, already_written, mode: kind, .. }, written) =
-            (&self.invocation, self.written());
+        let (AppendInvocation { producer, record_noun, records_already_written, mode: kind, .. }, written) =
+            (&self.invocation, self.last_written_position());
         if is_fenced(error) {
             return format!(
                 "another run of producer {producer:?} has taken over; {}",
                 describe_fenced_run(&self.invocation, written)
             );
         }
-        let first = format!("{} of this input {}", plain_count(written, noun), is_or_are(written));
-        let show = format!("`sequor producer show {}`", shell_quoting::quote(Path::new(producer)));
+        let first =
+            format!("{} of this input {}", format_plain_count(written, record_noun), is_or_are(written));
+        let show = format!("`sequor producer show {}`", shell_quoting::quote_path(Path::new(producer)));
         match kind {
             AppendMode::Resumable | AppendMode::Continue if is_aborted_or_retired(error) => format!(
                 "producer {producer:?}: only the first {first} known to be written. Another client has aborted its \
@@ -267,8 +269,8 @@ impl AckTracker {
                 None => format!(
                     "producer {producer:?}: the first {first} written. The outcome of the rest is unknown. Do not \
                      run the same command again: it would write duplicates. Until another client writes as this \
-                     producer, {show} shows the last sequence number written; the first {noun} of this run had \
-                     sequence number {already_written}"
+                     producer, {show} shows the last sequence number written; the first {record_noun} of this run had \
+                     sequence number {records_already_written}"
                 ),
             },
             AppendMode::Resumable | AppendMode::Missing | AppendMode::Anonymous => self.unfinished_message(),
@@ -277,24 +279,24 @@ impl AckTracker {
 
     /// Returns the error for an `append` that a signal stopped, including its progress. The outcome of every record
     /// read so far is known.
-    pub(crate) fn interrupted(&self, by: ShutdownSignal) -> CliError {
+    pub(crate) fn interrupted_error(&self, by: ShutdownSignal) -> CliError {
         CliError::from(by).context(match self.invocation.mode {
-            AppendMode::Continue => self.partial_write_message(self.records),
+            AppendMode::Continue => self.partial_write_message(self.acked_records),
             AppendMode::Resumable | AppendMode::Missing | AppendMode::Anonymous => self.unfinished_message(),
         })
     }
 
     /// Adds the progress of the `append` to an error from reading the input. The outcome of every record read so far is
     /// known.
-    pub(crate) fn with_progress(&self, mut failure: CliError) -> CliError {
+    pub(crate) fn add_progress_to_error(&self, mut failure: CliError) -> CliError {
         if let CliError::Message { text, .. } = &mut failure
             && matches!(self.invocation.mode, AppendMode::Continue | AppendMode::Anonymous)
-            && self.records > 0
+            && self.acked_records > 0
         {
-            let written = self.written();
+            let written = self.last_written_position();
             *text += &format!(
                 ". The first {} of this input {} written: omit that part from the next input to avoid duplicates",
-                plain_count(written, self.invocation.noun),
+                format_plain_count(written, self.invocation.record_noun),
                 is_or_are(written)
             );
         }
@@ -302,29 +304,32 @@ impl AckTracker {
     }
 
     /// Returns the 1-based position in the input of the last record that is known to be written.
-    fn written(&self) -> u64 {
-        let before =
-            if self.invocation.mode == AppendMode::Resumable { self.invocation.already_written } else { 0 };
-        self.invocation.skipped.input_position(before + self.records)
+    fn last_written_position(&self) -> u64 {
+        let before = if self.invocation.mode == AppendMode::Resumable {
+            self.invocation.records_already_written
+        } else {
+            0
+        };
+        self.invocation.skipped.input_position(before + self.acked_records)
     }
 
     /// Returns the message for an incomplete run that is safe to rerun, or that used an anonymous producer.
     fn unfinished_message(&self) -> String {
-        let (AppendInvocation { producer, noun, mode: kind, .. }, written) =
-            (&self.invocation, self.written());
+        let (AppendInvocation { producer, record_noun, mode: kind, .. }, written) =
+            (&self.invocation, self.last_written_position());
         if *kind == AppendMode::Missing {
-            return unfinished_missing(&self.invocation);
+            return unfinished_missing_mode_message(&self.invocation);
         }
         if *kind == AppendMode::Resumable {
             return format!(
-                "producer {producer:?}: only the {noun}s up to {written} are known to be written. Run the same \
+                "producer {producer:?}: only the {record_noun}s up to {written} are known to be written. Run the same \
                  command again: it resumes where it stopped, and writes no duplicates"
             );
         }
         format!(
             "only the first {} of this input {} known to be written. Running the same command again would write \
              duplicates, even with --producer. Only a run that uses --producer NAME from the start is safe to rerun",
-            plain_count(written, noun),
+            format_plain_count(written, record_noun),
             is_or_are(written)
         )
     }
@@ -336,7 +341,7 @@ impl AckTracker {
             "producer {:?}: the first {} of this input {} written, and nothing after that. Do not run the same \
              command again: omit the written part from the input",
             self.invocation.producer,
-            plain_count(written, self.invocation.noun),
+            format_plain_count(written, self.invocation.record_noun),
             is_or_are(written)
         )
     }
@@ -344,60 +349,74 @@ impl AckTracker {
     /// Prints the summary of the run on stderr. `unmatched` is the number of the producer's earlier records that
     /// `--missing` did not find in the input.
     pub(crate) fn print_summary(&self, unmatched: u64) {
-        stderr::line(&self.summary(self.start.elapsed(), unmatched));
+        stderr::write_line(&self.format_summary(self.started_at.elapsed(), unmatched));
     }
 
-    fn summary(&self, took: Duration, unmatched: u64) -> String {
-        let Self { records, batches, duplicates, .. } = *self;
-        let AppendInvocation { producer, noun, already_written, compared, mode: kind, .. } = &self.invocation;
+    fn format_summary(&self, took: Duration, unmatched: u64) -> String {
+        let Self { acked_records, acked_batches, duplicate_batches, .. } = *self;
+        let AppendInvocation {
+            producer,
+            record_noun,
+            records_already_written,
+            records_compared,
+            mode: kind,
+            ..
+        } = &self.invocation;
         let before = match kind {
             AppendMode::Resumable | AppendMode::Missing => {
-                let (already_written, compared) = (already_written - unmatched, compared - unmatched);
-                let comparison_note = match compared {
-                    _ if compared >= already_written => String::new(),
+                let (records_already_written, records_compared) =
+                    (records_already_written - unmatched, records_compared - unmatched);
+                let comparison_note = match records_compared {
+                    _ if records_compared >= records_already_written => String::new(),
                     0 => " (not compared)".to_owned(),
-                    _ => format!(" (the newest {compared} compared)"),
+                    _ => format!(" (the newest {records_compared} compared)"),
                 };
                 format!(
                     "{} {} already there{comparison_note}; ",
-                    plain_count(already_written, noun),
-                    was_or_were(already_written)
+                    format_plain_count(records_already_written, record_noun),
+                    was_or_were(records_already_written)
                 )
             }
             // Say "record" regardless of the framing, because the producer's earlier records may not have been lines.
             AppendMode::Continue => {
                 format!(
                     "{} {} already there; ",
-                    plain_count(*already_written, "record"),
-                    was_or_were(*already_written)
+                    format_plain_count(*records_already_written, "record"),
+                    was_or_were(*records_already_written)
                 )
             }
             AppendMode::Anonymous => String::new(),
         };
-        let done = match self.offsets {
-            None if records == 0 && *kind == AppendMode::Resumable && *already_written > 0 => format!(
-                "nothing appended. If the input grows, run the same command again to append the new {noun}s"
-            ),
-            None if records == 0 => "nothing appended".to_owned(),
-            None => format!("appended {records} in {}", plain_count(batches, "batch")),
+        let done = match self.first_and_last_offset {
+            None if acked_records == 0 && *kind == AppendMode::Resumable && *records_already_written > 0 => {
+                format!(
+                    "nothing appended. If the input grows, run the same command again to append the new {record_noun}s"
+                )
+            }
+            None if acked_records == 0 => "nothing appended".to_owned(),
+            None => format!("appended {acked_records} in {}", format_plain_count(acked_batches, "batch")),
             Some((first, last)) => format!(
-                "appended {records} in {}, {}, in {:.2} s",
-                plain_count(batches, "batch"),
+                "appended {acked_records} in {}, {}, in {:.2} s",
+                format_plain_count(acked_batches, "batch"),
                 format_range(first..last + 1, "offset"),
                 took.as_secs_f64()
             ),
         };
-        let again = match duplicates {
+        let again = match duplicate_batches {
             0 => String::new(),
             _ => format!(
                 "; {} {} retried after a lost response, and deduplicated",
-                plain_count(duplicates, "batch"),
-                was_or_were(duplicates)
+                format_plain_count(duplicate_batches, "batch"),
+                was_or_were(duplicate_batches)
             ),
         };
         let skipped = match self.invocation.skipped.count() {
             0 => String::new(),
-            count => format!("; {} {} too long, and skipped", plain_count(count, noun), was_or_were(count)),
+            count => format!(
+                "; {} {} too long, and skipped",
+                format_plain_count(count, record_noun),
+                was_or_were(count)
+            ),
         };
         let anonymous = if *kind == AppendMode::Anonymous { "anonymous producer " } else { "" };
         format!("{anonymous}{}: {before}{done}{again}{skipped}", sanitize(producer))
@@ -405,9 +424,11 @@ impl AckTracker {
 }
 
 /// Returns the message for an incomplete `--missing` run.
-fn unfinished_missing(AppendInvocation { producer, noun, .. }: &AppendInvocation) -> String {
+fn unfinished_missing_mode_message(
+    AppendInvocation { producer, record_noun, .. }: &AppendInvocation,
+) -> String {
     format!(
-        "producer {producer:?}: not all missing {noun}s are known to be written. Run the same command again: it \
+        "producer {producer:?}: not all missing {record_noun}s are known to be written. Run the same command again: it \
          writes no duplicates"
     )
 }
@@ -432,7 +453,7 @@ fn is_aborted_or_retired(error: &AppendError) -> bool {
 fn describe_fenced_run(run: &AppendInvocation, written: u64) -> String {
     let done = match written {
         0 => "this one wrote nothing".to_owned(),
-        _ => format!("this one wrote nothing after {} {written}", run.noun),
+        _ => format!("this one wrote nothing after {} {written}", run.record_noun),
     };
     match run.mode {
         AppendMode::Continue => done + ". Concurrent runs need different producer names, or none",
@@ -444,14 +465,17 @@ fn describe_fenced_run(run: &AppendInvocation, written: u64) -> String {
 /// Aborts the unwritten sequence numbers among the first `sent` records, and returns the final number of written
 /// records. Returns `None` if that cannot be determined.
 async fn resolve_written_count(client: &Client, run: &AppendInvocation, sent: u64) -> Option<u64> {
-    let (id, epoch) = run.identity;
-    let last = Sequence(run.already_written + sent.checked_sub(1)?);
-    client.resolve(id, epoch, last, true).await.ok()?;
-    let producer_info = client.lookup(&run.producer).await.ok()??;
-    let aborted_from =
-        producer_info.aborted.iter().find(|(_, end)| end.0 > run.already_written).map(|(first, _)| first.0);
-    let end = aborted_from.unwrap_or(last.0 + 1).max(run.already_written);
-    (producer_info.epoch == epoch && !producer_info.retired).then_some(end - run.already_written)
+    let (id, epoch) = run.producer_id_and_epoch;
+    let last = Sequence(run.records_already_written + sent.checked_sub(1)?);
+    client.producers().resolve(id, epoch, last, true).await.ok()?;
+    let producer_info = client.producers().get(&run.producer).await.ok()??;
+    let aborted_from = producer_info
+        .aborted
+        .iter()
+        .find(|(_, end)| end.0 > run.records_already_written)
+        .map(|(first, _)| first.0);
+    let end = aborted_from.unwrap_or(last.0 + 1).max(run.records_already_written);
+    (producer_info.epoch == epoch && !producer_info.retired).then_some(end - run.records_already_written)
 }
 
 fn is_or_are(number: u64) -> &'static str {
@@ -463,9 +487,9 @@ fn was_or_were(number: u64) -> &'static str {
 }
 
 /// Returns a progress bar, which is hidden unless stderr is a terminal.
-fn progress(bytes: Option<u64>) -> ProgressBar {
+fn new_progress_bar(bytes: Option<u64>) -> ProgressBar {
     let style = |template| ProgressStyle::with_template(template).expect("the template is valid");
-    stderr::bar(bytes).with_style(style(match bytes {
+    stderr::terminal_progress_bar(bytes).with_style(style(match bytes {
         Some(_) => "{bar:40} {binary_bytes} of {binary_total_bytes}, {elapsed}, {eta} to go",
         None => "{spinner} {binary_bytes} appended, {elapsed}",
     }))
@@ -481,35 +505,40 @@ fn printed_offsets(ack: &AppendAck) -> (u64, u64) {
 mod tests {
     use super::*;
 
-    fn run(producer: &str, already_written: u64, kind: AppendMode) -> AppendInvocation {
-        let identity = (ProducerId(1), Epoch(3));
+    fn test_invocation(producer: &str, records_already_written: u64, kind: AppendMode) -> AppendInvocation {
+        let producer_id_and_epoch = (ProducerId(1), Epoch(3));
         let (producer, skipped) = (producer.to_owned(), SkippedRecords::default());
         AppendInvocation {
             producer,
-            noun: "line",
-            identity,
-            already_written,
-            compared: already_written.min(100),
+            record_noun: "line",
+            producer_id_and_epoch,
+            records_already_written,
+            records_compared: records_already_written.min(100),
             skipped,
             mode: kind,
         }
     }
 
-    /// Returns the summary of a run that found `already_written` lines in the log and appended `batches` single-record
+    /// Returns the summary of a run that found `records_already_written` lines in the log and appended `acked_batches` single-record
     /// batches.
-    fn summary_for(producer: &str, already_written: u64, batches: u64, duplicates: u64) -> String {
+    fn summary_for(
+        producer: &str,
+        already_written: u64,
+        acked_batches: u64,
+        duplicate_batches: u64,
+    ) -> String {
         let tracker = AckTracker {
-            records: batches,
-            batches,
-            duplicates,
-            offsets: batches.checked_sub(1).map(|last| (0, last)),
+            acked_records: acked_batches,
+            acked_batches,
+            duplicate_batches,
+            first_and_last_offset: acked_batches.checked_sub(1).map(|last| (0, last)),
             ..AckTracker::new(
-                run(producer, already_written, AppendMode::Resumable),
+                test_invocation(producer, already_written, AppendMode::Resumable),
                 None,
                 AckOutputFormat::None,
             )
         };
-        tracker.summary(Duration::from_millis(1500), 0)
+        tracker.format_summary(Duration::from_millis(1500), 0)
     }
 
     #[test]
@@ -535,8 +564,8 @@ mod tests {
         for value in ["before", "a", "b"] {
             producer.append(sequor_client::Record::new(value)).await.unwrap();
         }
-        let identity = (producer.initial_state().id, producer.epoch());
-        let run = AppendInvocation { identity, ..run("p", 1, AppendMode::Continue) };
+        let producer_id_and_epoch = (producer.initial_state().id, producer.epoch());
+        let run = AppendInvocation { producer_id_and_epoch, ..test_invocation("p", 1, AppendMode::Continue) };
         assert_eq!(resolve_written_count(&client, &run, 5).await, Some(2), "two of five records are written");
         let late = producer.append(sequor_client::Record::new("c")).await;
         assert!(late.is_err(), "sequence numbers 3 to 5 were aborted: {late:?}");
@@ -556,8 +585,8 @@ mod tests {
     #[test]
     fn failure_message_states_whether_a_rerun_is_safe() {
         let stopped = |kind| {
-            let tracker = AckTracker::new(run("it's", 7, kind), None, AckOutputFormat::None);
-            AckTracker { records: 2, ..tracker }.failure_message(&AppendError::Closed, None)
+            let tracker = AckTracker::new(test_invocation("it's", 7, kind), None, AckOutputFormat::None);
+            AckTracker { acked_records: 2, ..tracker }.failure_message(&AppendError::Closed, None)
         };
         assert_eq!(
             stopped(AppendMode::Resumable),

@@ -72,7 +72,7 @@ fn parse_separator(text: &str) -> Result<KeyValueSeparator, String> {
 
 impl RecordFraming {
     /// Returns the default framing: lines without keys.
-    pub(crate) fn lines() -> Self {
+    pub(crate) fn plain_lines() -> Self {
         Self::default()
     }
 
@@ -90,10 +90,10 @@ impl RecordFraming {
     ///
     /// # Errors
     /// Fails if the key separator is a newline, which cannot occur within a line.
-    pub(crate) fn check(&self) -> Result<(), CliError> {
+    pub(crate) fn validate(&self) -> Result<(), CliError> {
         match &self.key_separator {
             Some(KeyValueSeparator(separator)) if !self.length_prefixed && separator[..] == *b"\n" => {
-                Err(CliExitCode::Usage.because(
+                Err(CliExitCode::Usage.with_message(
                     "--key-separator: a line cannot contain a newline; use --length-prefixed, or another separator",
                 ))
             }
@@ -102,7 +102,7 @@ impl RecordFraming {
     }
 
     /// Splits the bytes of one record into its key, if it has one, and its value.
-    pub(crate) fn split(&self, content: Bytes) -> (Option<Bytes>, Bytes) {
+    pub(crate) fn split_key_value(&self, content: Bytes) -> (Option<Bytes>, Bytes) {
         let Some(KeyValueSeparator(separator)) = &self.key_separator else { return (None, content) };
         match content.windows(separator.len()).position(|window| window == separator) {
             Some(at) => (Some(content.slice(..at)), content.slice(at + separator.len()..)),
@@ -121,14 +121,14 @@ impl RecordFraming {
 pub(crate) struct FramedWriter<'a> {
     framing: &'a RecordFraming,
     /// Whether to reproduce the input of one `append` byte for byte, including a last line without a newline.
-    exact: bool,
+    is_byte_exact: bool,
     /// Whether the previous line still lacks its newline.
     newline_pending: bool,
 }
 
 impl<'a> FramedWriter<'a> {
-    pub(crate) fn new(framing: &'a RecordFraming, exact: bool) -> Self {
-        Self { framing, exact, newline_pending: false }
+    pub(crate) fn new(framing: &'a RecordFraming, is_byte_exact: bool) -> Self {
+        Self { framing, is_byte_exact, newline_pending: false }
     }
 
     /// Appends a record to `out`. A tombstone has no value, and writes nothing.
@@ -153,7 +153,7 @@ impl<'a> FramedWriter<'a> {
         out.extend_from_slice(&key);
         out.extend_from_slice(value);
         if !self.framing.length_prefixed {
-            self.newline_pending = self.exact && is_partial_line(record);
+            self.newline_pending = self.is_byte_exact && is_partial_line(record);
             if !self.newline_pending && !value.ends_with(b"\n") {
                 out.push(b'\n');
             }
@@ -182,15 +182,15 @@ mod tests {
         for invalid in ["", "::", r"\n", r"\x", r"\x1", r"\x123", r"\xg0", r"\x+1"] {
             assert!(parse_separator(invalid).is_err(), "{invalid}");
         }
-        assert!(RecordFraming::new(false, Some("\n")).check().is_err());
-        assert!(RecordFraming::new(true, Some("\n")).check().is_ok());
+        assert!(RecordFraming::new(false, Some("\n")).validate().is_err());
+        assert!(RecordFraming::new(true, Some("\n")).validate().is_ok());
     }
 
     #[test]
     fn key_ends_at_the_first_separator() {
         let split = |separator, content: &'static str| {
-            let (key, value) =
-                RecordFraming::new(false, Some(separator)).split(Bytes::from_static(content.as_bytes()));
+            let (key, value) = RecordFraming::new(false, Some(separator))
+                .split_key_value(Bytes::from_static(content.as_bytes()));
             (
                 key.map(|key| String::from_utf8(key.to_vec()).unwrap()),
                 String::from_utf8(value.to_vec()).unwrap(),
@@ -202,7 +202,7 @@ mod tests {
         assert_eq!(split(":", "k:"), (key("k"), String::new()));
         assert_eq!(split(":", "v"), (None, "v".into()));
         assert_eq!(split("→", "k→v"), (key("k"), "v".into()));
-        assert_eq!(RecordFraming::lines().split("k:v".into()), (None, "k:v".into()));
+        assert_eq!(RecordFraming::plain_lines().split_key_value("k:v".into()), (None, "k:v".into()));
     }
 
     #[test]
@@ -213,7 +213,7 @@ mod tests {
             out
         };
         let record = Record::new("v").with_key("k");
-        assert_eq!(written(RecordFraming::lines(), &record), b"v\n");
+        assert_eq!(written(RecordFraming::plain_lines(), &record), b"v\n");
         assert_eq!(written(RecordFraming::new(false, Some(":")), &record), b"k:v\n");
         assert_eq!(written(RecordFraming::new(true, None), &record), b"\0\0\0\x01v");
         assert_eq!(written(RecordFraming::new(true, Some(":")), &record), b"\0\0\0\x03k:v");
@@ -225,7 +225,7 @@ mod tests {
         let partial = |value: &'static str| Record::new(value).with_header("line-end", "none");
         let records = [partial("a"), partial("b"), Record::new("c\n"), Record::new(""), partial("d")];
         let written = |exact, records: &[Record]| {
-            let (framing, mut out) = (RecordFraming::lines(), Vec::new());
+            let (framing, mut out) = (RecordFraming::plain_lines(), Vec::new());
             let mut writer = FramedWriter::new(&framing, exact);
             records.iter().for_each(|record| writer.write(record, &mut out));
             String::from_utf8(out).unwrap()

@@ -27,7 +27,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
-    terminal::humanize::plain_count,
+    terminal::humanize::format_plain_count,
 };
 use sequor_client::protocol::{
     batch::{HEADER_BYTES, Record},
@@ -52,9 +52,14 @@ pub(crate) fn is_pipe(file: Option<&Path>) -> bool {
 fn describe_truncation(length: Option<usize>, found: usize) -> String {
     match length {
         None => {
-            format!("has {} of the {LENGTH_BYTES} of its length prefix", plain_count(found as u64, "byte"))
+            format!(
+                "has {} of the {LENGTH_BYTES} of its length prefix",
+                format_plain_count(found as u64, "byte")
+            )
         }
-        Some(length) => format!("has {} of {length}", plain_count((found - LENGTH_BYTES) as u64, "byte")),
+        Some(length) => {
+            format!("has {} of {length}", format_plain_count((found - LENGTH_BYTES) as u64, "byte"))
+        }
     }
 }
 
@@ -76,9 +81,9 @@ pub(crate) enum PartialLinePolicy {
 pub(crate) struct MalformedInputPolicy {
     pub(crate) partial_line: PartialLinePolicy,
     /// Whether a record that does not fit into a batch is skipped with a warning. Otherwise it is an error.
-    pub(crate) skips_too_long: bool,
+    pub(crate) skips_oversized_records: bool,
     /// The function that prints warnings.
-    pub(crate) warn: fn(&str),
+    pub(crate) print_warning: fn(&str),
 }
 
 /// The input records that were skipped as too long. Each is stored as the number of records accepted before it.
@@ -105,7 +110,7 @@ pub(crate) struct InputReader<R> {
     next_sequence: u64,
     bytes_read: u64,
     /// The bytes of the current record that have been read so far.
-    partial: BytesMut,
+    partial_record: BytesMut,
     policy: MalformedInputPolicy,
     skipped: SkippedRecords,
     /// Remaining bytes of a record that is being skipped. For a line, whose length is unknown, it starts at
@@ -117,17 +122,17 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
     pub(crate) fn new(input: R, framing: RecordFraming) -> Self {
         let policy = MalformedInputPolicy {
             partial_line: PartialLinePolicy::Accept,
-            skips_too_long: false,
-            warn: |_| {},
+            skips_oversized_records: false,
+            print_warning: |_| {},
         };
-        let (partial, skipped) = Default::default();
+        let (partial_record, skipped) = Default::default();
         Self {
             input,
             framing,
             topic: None,
             next_sequence: 0,
             bytes_read: 0,
-            partial,
+            partial_record,
             policy,
             skipped,
             bytes_to_skip: None,
@@ -170,7 +175,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
     /// Fails if reading fails, if the input ends in the middle of a record, or if a record does not fit into a batch.
     pub(crate) async fn next(&mut self) -> Result<Option<Record>, CliError> {
         loop {
-            self.skip_the_rest().await?;
+            self.discard_skipped_record().await?;
             let found = match self.framing.length_prefixed {
                 true => self.next_record().await?,
                 false => self.next_line().await?,
@@ -178,15 +183,15 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
             match found {
                 ReadOutcome::Record(record) => return Ok(Some(record)),
                 ReadOutcome::End => return Ok(None),
-                ReadOutcome::TooLong(reason) if self.policy.skips_too_long => {
-                    (self.policy.warn)(&format!("{reason}: skipping it"));
+                ReadOutcome::TooLong(reason) if self.policy.skips_oversized_records => {
+                    (self.policy.print_warning)(&format!("{reason}: skipping it"));
                     self.skipped.0.borrow_mut().push(self.next_sequence);
-                    self.partial.clear();
+                    self.partial_record.clear();
                 }
                 ReadOutcome::TooLong(reason) => {
                     let text =
                         format!("{reason}. With --skip-too-long, `sequor append` skips it and continues");
-                    return Err(CliExitCode::Error.because(text));
+                    return Err(CliExitCode::Error.with_message(text));
                 }
             }
         }
@@ -198,7 +203,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
     }
 
     /// Discards the remainder of a record that is being skipped, if there is one.
-    async fn skip_the_rest(&mut self) -> Result<(), CliError> {
+    async fn discard_skipped_record(&mut self) -> Result<(), CliError> {
         while let Some(left) = self.bytes_to_skip {
             let (noun, position) = (self.record_noun(), self.next_position() - 1);
             let read = self.input.fill_buf().await;
@@ -212,7 +217,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
                     )
                 {
                     return Err(CliExitCode::Error
-                        .because(format!("the input is truncated: it ends within {noun} {position}")));
+                        .with_message(format!("the input is truncated: it ends within {noun} {position}")));
                 }
                 break;
             }
@@ -235,12 +240,16 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
             let read = read.context(|| format!("cannot read {noun} {position} of the input"))?;
             let newline = read.iter().position(|byte| *byte == b'\n');
             let taken = newline.unwrap_or(read.len());
-            if self.partial.len() + taken > INPUT_RECORD_BYTES_MAX {
+            if self.partial_record.len() + taken > INPUT_RECORD_BYTES_MAX {
                 self.bytes_to_skip = Some(usize::MAX);
-                return Ok(too_long(noun, position, self.bytes_read - self.partial.len() as u64));
+                return Ok(too_long_outcome(
+                    noun,
+                    position,
+                    self.bytes_read - self.partial_record.len() as u64,
+                ));
             }
             let exhausted = read.is_empty();
-            self.partial.extend_from_slice(&read[..taken]);
+            self.partial_record.extend_from_slice(&read[..taken]);
             let consumed = taken + usize::from(newline.is_some());
             self.input.consume(consumed);
             self.bytes_read += consumed as u64;
@@ -248,7 +257,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
                 return Ok(self.finish_record(true));
             }
             if exhausted {
-                return if self.partial.is_empty() {
+                return if self.partial_record.is_empty() {
                     Ok(ReadOutcome::End)
                 } else {
                     self.handle_partial_line()
@@ -259,18 +268,19 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
 
     /// Handles an input that ends in the middle of a line.
     fn handle_partial_line(&mut self) -> Result<ReadOutcome, CliError> {
-        let (position, size) = (self.next_position(), plain_count(self.partial.len() as u64, "byte"));
+        let (position, size) =
+            (self.next_position(), format_plain_count(self.partial_record.len() as u64, "byte"));
         match self.policy.partial_line {
             PartialLinePolicy::Accept => {}
             PartialLinePolicy::Warn | PartialLinePolicy::WarnIfOnlyLine
                 if position == 1 || self.policy.partial_line == PartialLinePolicy::Warn =>
             {
-                (self.policy.warn)(&format!(
+                (self.policy.print_warning)(&format!(
                     "line {position} has no newline: treating its {size} as a complete line"
                 ));
             }
             _ => {
-                return Err(CliExitCode::Error.because(format!(
+                return Err(CliExitCode::Error.with_message(format!(
                     "the input ends within line {position}: it has {size} and no newline, so its writer may have died. \
                      Nothing of it was sent. If the line is complete, pass `--partial-line accept`"
                 )));
@@ -282,15 +292,16 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
     async fn next_record(&mut self) -> Result<ReadOutcome, CliError> {
         let (noun, position) = (self.record_noun(), self.next_position());
         loop {
-            let (found, offset) = (self.partial.len(), self.bytes_read - self.partial.len() as u64);
-            let length = self.partial.first_chunk().map(|length| u32::from_be_bytes(*length) as usize);
+            let (found, offset) =
+                (self.partial_record.len(), self.bytes_read - self.partial_record.len() as u64);
+            let length = self.partial_record.first_chunk().map(|length| u32::from_be_bytes(*length) as usize);
             if length.is_some_and(|length| length > INPUT_RECORD_BYTES_MAX) {
                 self.bytes_to_skip = length;
-                return Ok(too_long(noun, position, offset));
+                return Ok(too_long_outcome(noun, position, offset));
             }
             let missing = LENGTH_BYTES + length.unwrap_or(0) - found;
             if length.is_some() && missing == 0 {
-                let _length = self.partial.split_to(LENGTH_BYTES);
+                let _length = self.partial_record.split_to(LENGTH_BYTES);
                 return Ok(self.finish_record(true));
             }
             let read = self.input.fill_buf().await;
@@ -298,7 +309,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
             if read.is_empty() {
                 return match found {
                     0 => Ok(ReadOutcome::End),
-                    _ => Err(CliExitCode::Error.because(format!(
+                    _ => Err(CliExitCode::Error.with_message(format!(
                         "the input ends within record {position}: it starts at byte {offset} and {}. Nothing of it was \
                          sent",
                         describe_truncation(length, found)
@@ -306,7 +317,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
                 };
             }
             let taken = missing.min(read.len());
-            self.partial.extend_from_slice(&read[..taken]);
+            self.partial_record.extend_from_slice(&read[..taken]);
             self.input.consume(taken);
             self.bytes_read += taken as u64;
         }
@@ -314,7 +325,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
 
     /// Converts the buffered bytes into a record. `ended` is false for a line without a newline.
     fn finish_record(&mut self, ended: bool) -> ReadOutcome {
-        let (key, value) = self.framing.split(self.partial.split().freeze());
+        let (key, value) = self.framing.split_key_value(self.partial_record.split().freeze());
         let found = key.as_ref().map_or(0, Bytes::len);
         if found > KEY_BYTES_MAX {
             let (noun, position) = (self.record_noun(), self.next_position());
@@ -336,7 +347,7 @@ enum ReadOutcome {
     End,
 }
 
-fn too_long(noun: &str, position: u64, offset: u64) -> ReadOutcome {
+fn too_long_outcome(noun: &str, position: u64, offset: u64) -> ReadOutcome {
     ReadOutcome::TooLong(format!(
         "{noun} {position} of the input, which starts at byte {offset}, is longer than {INPUT_RECORD_BYTES_MAX} \
          bytes, the limit for one batch"
@@ -364,12 +375,12 @@ mod tests {
         })
     }
 
-    fn lines(input: &[u8], capacity: usize) -> Result<Vec<Record>, CliError> {
-        read(&RecordFraming::lines(), input, capacity)
+    fn read_lines(input: &[u8], capacity: usize) -> Result<Vec<Record>, CliError> {
+        read(&RecordFraming::plain_lines(), input, capacity)
     }
 
     /// Encodes records with length prefixes.
-    fn framed(records: &[&[u8]]) -> Vec<u8> {
+    fn encode_length_prefixed(records: &[&[u8]]) -> Vec<u8> {
         records
             .iter()
             .flat_map(|record| [&(record.len() as u32).to_be_bytes()[..], record].concat())
@@ -391,7 +402,8 @@ mod tests {
             b"k:v\n:\n:v\nk:\nk:v:w\nnone\n\nk:no newline",
             b"::\n:",
         ];
-        let binary = framed(&[b"", b"a\nb", b"\0\xff:", b":", b"k:v:w\n", b"none", &[7; 5000]]);
+        let binary =
+            encode_length_prefixed(&[b"", b"a\nb", b"\0\xff:", b":", b"k:v:w\n", b"none", &[7; 5000]]);
         let separators = [None, Some(":"), Some(r"\0"), Some("\u{fffd}")];
         for separator in separators {
             for (input, length_prefixed) in
@@ -411,35 +423,36 @@ mod tests {
 
     #[test]
     fn a_line_is_its_bytes_without_the_newline() {
-        let lines = lines(b"a\n\nb\r\nc", 3).unwrap();
+        let lines = read_lines(b"a\n\nb\r\nc", 3).unwrap();
         let last = Record::new("c").with_header("line-end", "none");
         assert_eq!(lines, [Record::new("a"), Record::new(""), Record::new("b\r"), last]);
     }
 
     #[test]
     fn a_key_is_part_of_the_record() {
-        let records = read(&RecordFraming::new(true, Some("=")), &framed(&[b"k=v", b"v"]), 5).unwrap();
+        let records =
+            read(&RecordFraming::new(true, Some("=")), &encode_length_prefixed(&[b"k=v", b"v"]), 5).unwrap();
         assert_eq!(records, [Record::new("v").with_key("k"), Record::new("v")]);
     }
 
     #[test]
     fn the_missing_newline_is_marked() {
-        assert_ne!(lines(b"a\n", 9).unwrap(), lines(b"a", 9).unwrap());
+        assert_ne!(read_lines(b"a\n", 9).unwrap(), read_lines(b"a", 9).unwrap());
     }
 
     #[test]
     fn oversized_line_is_reported_with_its_position() {
         let mut input = b"short\n".to_vec();
         input.resize(input.len() + INPUT_RECORD_BYTES_MAX, b'x');
-        assert_eq!(lines(&input, 1 << 16).unwrap().len(), 2, "the longest that fits");
+        assert_eq!(read_lines(&input, 1 << 16).unwrap().len(), 2, "the longest that fits");
         input.push(b'x');
-        let message = lines(&input, 1 << 16).unwrap_err().to_string();
+        let message = read_lines(&input, 1 << 16).unwrap_err().to_string();
         assert!(message.starts_with("line 2 of the input, which starts at byte 6, is longer"), "{message}");
     }
 
     #[test]
     fn oversized_record_is_rejected_before_it_is_read() {
-        let mut input = framed(&[b"short"]);
+        let mut input = encode_length_prefixed(&[b"short"]);
         input.extend_from_slice(&(INPUT_RECORD_BYTES_MAX as u32 + 1).to_be_bytes());
         let message = read(&RecordFraming::new(true, None), &input, 64).unwrap_err().to_string();
         assert!(message.starts_with("record 2 of the input, which starts at byte 9, is longer"), "{message}");
@@ -450,11 +463,13 @@ mod tests {
         let (long, key) =
             (vec![b'x'; INPUT_RECORD_BYTES_MAX + 1], [&[b'k'; KEY_BYTES_MAX + 1][..], b":v"].concat());
         let all: [&[u8]; 5] = [b"a", &long, &key, b"b", &long];
-        for (is_binary, input) in [(false, [all.join(&b'\n'), vec![b'\n']].concat()), (true, framed(&all))] {
+        for (is_binary, input) in
+            [(false, [all.join(&b'\n'), vec![b'\n']].concat()), (true, encode_length_prefixed(&all))]
+        {
             let policy = MalformedInputPolicy {
                 partial_line: PartialLinePolicy::Reject,
-                skips_too_long: true,
-                warn: |_| {},
+                skips_oversized_records: true,
+                print_warning: |_| {},
             };
             let input = BufReader::with_capacity(70_000, &input[..]);
             let mut reader =
@@ -469,14 +484,14 @@ mod tests {
 
     #[test]
     fn truncated_record_is_reported_with_its_position() {
-        let whole = framed(&[b"one", b"two two"]);
+        let whole = encode_length_prefixed(&[b"one", b"two two"]);
         for cut in 1..11 {
             let input = &whole[..whole.len() - cut];
             let message = read(&RecordFraming::new(true, None), input, 3).unwrap_err().to_string();
             let has = match cut {
-                1..=6 => format!("{} of 7", plain_count(7 - cut as u64, "byte")),
+                1..=6 => format!("{} of 7", format_plain_count(7 - cut as u64, "byte")),
                 7 => "0 bytes of 7".to_owned(),
-                _ => format!("{} of the 4 of its length prefix", plain_count(11 - cut as u64, "byte")),
+                _ => format!("{} of the 4 of its length prefix", format_plain_count(11 - cut as u64, "byte")),
             };
             let expected = format!(
                 "the input ends within record 2: it starts at byte 7 and has {has}. Nothing of it was sent"

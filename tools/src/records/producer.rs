@@ -3,11 +3,11 @@
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
-    global_flags::{GlobalArgs, OutputFormat, number},
+    global_flags::{GlobalArgs, OutputFormat, parse_number},
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::{format_range, plain_count},
+        humanize::{format_plain_count, format_range},
         sanitize::sanitize,
         stderr,
         table::{RowStyle, Table},
@@ -119,7 +119,7 @@ Examples:
         /// Name of the producer.
         name: String,
         /// The sequence number, starting at 0.
-        #[arg(value_parser = number)]
+        #[arg(value_parser = parse_number)]
         sequence: u64,
         /// If the sequence number is unwritten, abort it permanently, along with every unwritten one before it.
         #[arg(long, requires = "yes")]
@@ -210,7 +210,7 @@ struct ResolveJson {
 
 pub(crate) async fn run(args: ProducerArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if let ProducerCommand::Retire { name, delete, yes: false } = args.command {
-        return Err(CliExitCode::Usage.because(match delete {
+        return Err(CliExitCode::Usage.with_message(match delete {
             true => format!(
                 "producer {name:?} was not deleted: deleting it discards its deduplication state, so the same \
                  `sequor append` would write every record again. Pass --yes to confirm"
@@ -224,15 +224,15 @@ pub(crate) async fn run(args: ProducerArgs, global: &GlobalArgs) -> Result<(), C
     let client = connection::connect(global).await?;
     let work = async {
         match args.command {
-            ProducerCommand::List { after, output } => list(&client, after, output).await,
-            ProducerCommand::Show { name, output } => show(&client, &name, output).await,
+            ProducerCommand::List { after, output } => list_producers(&client, after, output).await,
+            ProducerCommand::Show { name, output } => show_producer(&client, &name, output).await,
             ProducerCommand::Annotate { name, note } => {
                 let producer = find_producer(&client, &name).await?.id;
                 Ok(client.call(AnnotateRequest { producer, note }).await?)
             }
             ProducerCommand::Retire { name, delete, yes: _ } => retire(&client, &name, delete).await,
             ProducerCommand::Resolve { name, sequence, abort, output, .. } => {
-                resolve(&client, &name, Sequence(sequence), abort, output).await
+                resolve_sequence(&client, &name, Sequence(sequence), abort, output).await
             }
         }
     };
@@ -241,16 +241,20 @@ pub(crate) async fn run(args: ProducerArgs, global: &GlobalArgs) -> Result<(), C
     Ok(())
 }
 
-async fn list(client: &Client, after: Option<String>, format: OutputFormat) -> Result<(), CliError> {
+async fn list_producers(
+    client: &Client,
+    after: Option<String>,
+    format: OutputFormat,
+) -> Result<(), CliError> {
     let mut output = BufferedStdout::new();
     let mut table = Table::new(["name", "id", "epoch", "next sequence", "aborted", "state"]);
     let mut next = Some(after.clone().unwrap_or_default());
     while let Some(from) = next {
-        let page = client.producers(from, PAGE_LIMIT).await?;
+        let page = client.producers().list(from, PAGE_LIMIT).await?;
         for known in page.producers.iter().filter(|known| after.as_ref() != Some(&known.name)) {
             match format {
                 OutputFormat::Json => output.push_json(&ProducerSummaryJson::new(known)),
-                OutputFormat::Table => table.row(row_style(known.retired), row(known)),
+                OutputFormat::Table => table.add_row(row_style(known.retired), producer_row(known)),
             }
         }
         output.flush_if_full().await?;
@@ -259,13 +263,13 @@ async fn list(client: &Client, after: Option<String>, format: OutputFormat) -> R
     if format == OutputFormat::Json {
         return output.flush().await;
     }
-    output.buffer().extend_from_slice(table.text(1..5).as_bytes());
+    output.buffer().extend_from_slice(table.render_text(1..5).as_bytes());
     output.flush().await?;
-    stderr::line(SEQUENCE_NOTE);
+    stderr::write_line(SEQUENCE_NOTE);
     Ok(())
 }
 
-fn row(known: &protocol::ProducerInfo) -> [String; 6] {
+fn producer_row(known: &protocol::ProducerInfo) -> [String; 6] {
     let protocol::ProducerInfo { name, id, epoch, next, aborted_count: sealed, retired, .. } = known;
     let state = if *retired { "retired" } else { "open" };
     [
@@ -287,17 +291,18 @@ fn row_style(retired: bool) -> RowStyle {
 /// # Errors
 /// Fails if there is no such producer.
 pub(crate) async fn find_producer(client: &Client, name: &str) -> Result<protocol::ProducerInfo, CliError> {
-    client.lookup(name).await?.ok_or_else(|| no_such_producer(name))
+    client.producers().get(name).await?.ok_or_else(|| no_such_producer(name))
 }
 
 fn no_such_producer(name: &str) -> CliError {
-    CliExitCode::Precondition.because(format!("there is no producer {name:?}: see `sequor producer list`"))
+    CliExitCode::Precondition
+        .with_message(format!("there is no producer {name:?}: see `sequor producer list`"))
 }
 
-async fn show(client: &Client, name: &str, format: OutputFormat) -> Result<(), CliError> {
+async fn show_producer(client: &Client, name: &str, format: OutputFormat) -> Result<(), CliError> {
     let known = find_producer(client, name).await?;
     buffered_stdout::print(&match format {
-        OutputFormat::Json => json(&ProducerJson::new(&known)),
+        OutputFormat::Json => to_json(&ProducerJson::new(&known)),
         OutputFormat::Table => render_producer(&known),
     })
 }
@@ -317,7 +322,7 @@ fn render_producer(known: &protocol::ProducerInfo) -> String {
         ..
     } = known;
     let mut facts = Table::new(["producer", &sanitize(name)]);
-    let mut fact = |tone, name: &str, value: String| facts.row(tone, [name.to_owned(), value]);
+    let mut fact = |tone, name: &str, value: String| facts.add_row(tone, [name.to_owned(), value]);
     fact(RowStyle::Plain, "id", id.to_string());
     fact(RowStyle::Plain, "epoch", epoch.to_string());
     fact(RowStyle::Plain, "instance", instance.to_string());
@@ -336,14 +341,14 @@ fn render_producer(known: &protocol::ProducerInfo) -> String {
         let written = format!("{sequences}, starting at offset {}, by epoch {}", batch.offset, batch.epoch);
         fact(RowStyle::Plain, "written", written);
     }
-    facts.text(0..0)
+    facts.render_text(0..0)
 }
 
 /// Converts an error from deleting a producer or a group into a failure.
 pub(crate) fn delete_failure(error: CallError) -> CliError {
     match error {
         CallError::Rejected(rejection @ Rejection::ProducerInUse { .. }) => {
-            CliExitCode::Precondition.because(format!("nothing was deleted: {rejection}"))
+            CliExitCode::Precondition.with_message(format!("nothing was deleted: {rejection}"))
         }
         error => error.into(),
     }
@@ -351,7 +356,7 @@ pub(crate) fn delete_failure(error: CallError) -> CliError {
 
 async fn retire(client: &Client, name: &str, delete: bool) -> Result<(), CliError> {
     if delete {
-        if client.delete_producer(name).await.map_err(delete_failure)? {
+        if client.producers().delete(name).await.map_err(delete_failure)? {
             return buffered_stdout::print_best_effort(&format!(
                 "{} is deleted: the name is free\n",
                 sanitize(name)
@@ -360,15 +365,15 @@ async fn retire(client: &Client, name: &str, delete: bool) -> Result<(), CliErro
         return Err(no_such_producer(name));
     }
     let known = find_producer(client, name).await?;
-    let retired = client.retire(known.id, known.epoch).await?;
-    let records = plain_count(retired.next.0, "sequence number");
+    let retired = client.producers().retire(known.id, known.epoch).await?;
+    let records = format_plain_count(retired.0, "sequence number");
     buffered_stdout::print_best_effort(&format!(
         "{} is retired: {records} used, and none will follow\n",
         sanitize(name)
     ))
 }
 
-async fn resolve(
+async fn resolve_sequence(
     client: &Client,
     name: &str,
     sequence: Sequence,
@@ -376,7 +381,7 @@ async fn resolve(
     format: OutputFormat,
 ) -> Result<(), CliError> {
     let known = find_producer(client, name).await?;
-    let resolved = client.resolve(known.id, known.epoch, sequence, abort).await?;
+    let resolved = client.producers().resolve(known.id, known.epoch, sequence, abort).await?;
     let (outcome, offset, epoch) = match resolved {
         SequenceOutcome::Committed { offset, epoch } => {
             ("committed", offset.map(|offset| offset.0), epoch.map(|epoch| epoch.0))
@@ -385,7 +390,7 @@ async fn resolve(
         SequenceOutcome::Unwritten => ("unwritten", None, None),
     };
     buffered_stdout::print(&match format {
-        OutputFormat::Json => json(&ResolveJson { sequence: sequence.0, outcome, offset, epoch }),
+        OutputFormat::Json => to_json(&ResolveJson { sequence: sequence.0, outcome, offset, epoch }),
         OutputFormat::Table => {
             let meaning = match (resolved, offset, epoch) {
                 (SequenceOutcome::Unwritten, ..) => ": not written yet, but it still can be".to_owned(),
@@ -399,6 +404,6 @@ async fn resolve(
     })
 }
 
-fn json(value: &impl Serialize) -> String {
+fn to_json(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("all map keys are strings") + "\n"
 }

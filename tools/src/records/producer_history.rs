@@ -18,11 +18,11 @@ pub(crate) struct ProducerRecordReader<'a> {
     request_timeout: Duration,
     tail: Option<Tail>,
     /// The end offset of the log when it was last requested.
-    end: Offset,
+    log_end_offset: Offset,
     /// The producer's records before this sequence number are before `end`.
     next_sequence: Sequence,
     /// The remaining records of the last batch read.
-    records: VecDeque<TailRecord>,
+    buffered_records: VecDeque<TailRecord>,
 }
 
 impl<'a> ProducerRecordReader<'a> {
@@ -32,9 +32,9 @@ impl<'a> ProducerRecordReader<'a> {
             client,
             request_timeout,
             tail: None,
-            end: Offset(0),
+            log_end_offset: Offset(0),
             next_sequence: Sequence(0),
-            records: VecDeque::new(),
+            buffered_records: VecDeque::new(),
         }
     }
 
@@ -45,7 +45,7 @@ impl<'a> ProducerRecordReader<'a> {
     /// Fails if the log cannot be read.
     pub(crate) async fn next(&mut self, producer: &ProducerInfo) -> Result<Option<TailRecord>, CliError> {
         loop {
-            if let Some(record) = self.records.pop_front() {
+            if let Some(record) = self.buffered_records.pop_front() {
                 return Ok(Some(record));
             }
             let tail = match &mut self.tail {
@@ -56,25 +56,26 @@ impl<'a> ProducerRecordReader<'a> {
                     none.insert(self.client.tail_filtered(self.client.end().await?.first, filter).await?)
                 }
             };
-            if tail.position() >= self.end && self.next_sequence < producer.next {
-                self.end = self.client.end().await?.end;
+            if tail.position() >= self.log_end_offset && self.next_sequence < producer.next {
+                self.log_end_offset = self.client.end().await?.end;
                 self.next_sequence = producer.next;
             }
-            if tail.position() >= self.end {
+            if tail.position() >= self.log_end_offset {
                 return Ok(None);
             }
             let batch =
-                connection::with_timeout(self.request_timeout, tail.next_batch_before(self.end)).await??;
+                connection::with_timeout(self.request_timeout, tail.next_batch_before(self.log_end_offset))
+                    .await??;
             let Some(batch) = batch else { continue };
             // A name that ends with `*` also matches other producers.
             if batch.batch.producer() == producer.id {
-                self.records.extend(batch.records());
+                self.buffered_records.extend(batch.records());
             }
         }
     }
 }
 
 /// Returns a record as its producer wrote it, with its topic.
-pub(crate) fn as_written(record: TailRecord) -> Record {
+pub(crate) fn to_original_record(record: TailRecord) -> Record {
     Record { topic: record.topic.as_ref().map(|topic| topic.name.clone()), ..record.into() }
 }

@@ -16,9 +16,9 @@ const COLUMN_CHARACTERS_MAX: usize = 32;
 #[derive(Debug, Default)]
 pub(crate) struct RecordTable {
     /// The rows that were not rendered yet.
-    pending: Vec<[String; 6]>,
+    unrendered_rows: Vec<[String; 6]>,
     /// The widths of the columns before the value, as last rendered.
-    widths: [usize; 5],
+    column_widths: [usize; 5],
     has_topics: bool,
 }
 
@@ -28,7 +28,7 @@ impl RecordTable {
         let text = |bytes: &[u8]| sanitize(&String::from_utf8_lossy(bytes));
         let is_anonymous = record.producer.strip_prefix('#').is_some_and(|id| id.parse::<u64>().is_ok());
         self.has_topics |= record.topic.is_some();
-        self.pending.push([
+        self.unrendered_rows.push([
             record.offset.to_string(),
             if record.timestamp == 0 { "-".to_owned() } else { format_timestamp(record.timestamp) },
             record.topic.as_ref().map_or_else(|| "-".to_owned(), |topic| sanitize(&topic.name)),
@@ -40,19 +40,19 @@ impl RecordTable {
 
     /// Returns the number of rows that were not rendered yet.
     pub(crate) fn pending_rows(&self) -> usize {
-        self.pending.len()
+        self.unrendered_rows.len()
     }
 
     /// Renders the rows that were added since the last call, one line each.
     pub(crate) fn render_pending(&mut self) -> Vec<String> {
-        let mut rows = std::mem::take(&mut self.pending);
+        let mut rows = std::mem::take(&mut self.unrendered_rows);
         let header = HEADER.map(str::to_owned);
         let widths = std::array::from_fn(|column| {
             let cells = rows.iter().chain([&header]).map(|row| row[column].chars().count());
-            let width = cells.fold(self.widths[column], usize::max).min(COLUMN_CHARACTERS_MAX);
+            let width = cells.fold(self.column_widths[column], usize::max).min(COLUMN_CHARACTERS_MAX);
             if column == TOPIC_COLUMN && !self.has_topics { 0 } else { width }
         });
-        if !rows.is_empty() && std::mem::replace(&mut self.widths, widths) != widths {
+        if !rows.is_empty() && std::mem::replace(&mut self.column_widths, widths) != widths {
             rows.insert(0, header);
         }
         let [offset_width, time_width, topic_width, producer_width, key_width] = widths;

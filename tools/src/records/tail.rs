@@ -43,11 +43,11 @@ use clap::ValueEnum;
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
-    global_flags::{GlobalArgs, number},
+    global_flags::{GlobalArgs, parse_number},
     record_json::RecordJson,
     terminal::{
         buffered_stdout::{BufferedStdout, StdoutCloseWatcher},
-        cluster_wait_notice::{self, WaitNoticeDelay, notice},
+        cluster_wait_notice::{self, WaitNoticeDelay, print_wait_notice},
     },
 };
 use sequor_client::{
@@ -62,7 +62,7 @@ use crate::{
         framing::{FramedWriter, RecordFraming},
         producer::find_producer,
         record_table::RecordTable,
-        topic::{find_topic, topic_name},
+        topic::{find_topic, parse_topic_name},
     },
 };
 
@@ -109,7 +109,7 @@ pub(crate) struct TailArgs {
     follow: bool,
 
     /// Where to start: an offset, start, end, or -N for the newest N records.
-    #[arg(long, value_name = "OFFSET", value_parser = parse_from, group = "begin", allow_hyphen_values = true)]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_start_position, group = "begin", allow_hyphen_values = true)]
     from: Option<StartPosition>,
 
     /// Start at the first record written at or after this time: a duration ago, such as 10m or 2h, or a timestamp with
@@ -118,7 +118,7 @@ pub(crate) struct TailArgs {
     since: Option<TimeArg>,
 
     /// Read this topic instead of the whole log. All offsets are then the topic's own.
-    #[arg(long, value_name = "NAME", value_parser = topic_name)]
+    #[arg(long, value_name = "NAME", value_parser = parse_topic_name)]
     topic: Option<String>,
 
     /// Only records of this producer. `import/*` matches all producers with that prefix. For an anonymous producer,
@@ -164,7 +164,7 @@ enum TailFormat {
     Json,
 }
 
-fn parse_from(text: &str) -> Result<StartPosition, String> {
+fn parse_start_position(text: &str) -> Result<StartPosition, String> {
     let invalid = |_| format!("{text:?} is neither an offset nor start, end or -N");
     match text {
         "start" => Ok(StartPosition::Start),
@@ -180,7 +180,7 @@ fn parse_count(text: &str) -> Result<u64, String> {
     // In tail(1), `+N` is a start position, not a count.
     match text.strip_prefix('+') {
         Some(position) => Err(format!("to start at an offset, use --from {position}")),
-        None => number(text),
+        None => parse_number(text),
     }
 }
 
@@ -196,14 +196,14 @@ impl StartPosition {
     ///
     /// # Errors
     /// Fails if the offset is before the first record or beyond the end offset.
-    fn offset(self, log: &LogBounds) -> Result<Offset, CliError> {
+    fn resolve_offset(self, log: &LogBounds) -> Result<Offset, CliError> {
         let LogBounds { first, end, .. } = *log;
         match self {
             Self::Start => Ok(first),
             Self::End => Ok(end),
             Self::Offset(offset) if (first.0..=end.0).contains(&offset) => Ok(Offset(offset)),
             // Use the same exit code as when a broker rejects the offset.
-            Self::Offset(requested) => Err(CliExitCode::Precondition.because(format!(
+            Self::Offset(requested) => Err(CliExitCode::Precondition.with_message(format!(
                 "the {} has no offset {requested}: it starts at offset {first}, and its end offset is {end}. \
                  `--from start` starts at its first record",
                 if log.topic_id.is_some() { "topic" } else { "log" }
@@ -228,15 +228,15 @@ impl TailArgs {
     ///
     /// # Errors
     /// Fails if the start offset is outside the log.
-    fn print_range(&self, log: &LogBounds, since: Option<Offset>) -> Result<PrintRange, CliError> {
-        let first = self.start(log, since).offset(log)?;
+    fn range_to_print(&self, log: &LogBounds, since: Option<Offset>) -> Result<PrintRange, CliError> {
+        let first = self.start_position(log, since).resolve_offset(log)?;
         let has_start = since.is_some() || self.from.is_some();
         let max_records = self.count.or(self.newest).filter(|_| has_start).unwrap_or(u64::MAX);
         let end = if self.follow { Offset(u64::MAX) } else { log.end };
         Ok(PrintRange { first, end, max_records })
     }
 
-    fn start(&self, log: &LogBounds, since: Option<Offset>) -> StartPosition {
+    fn start_position(&self, log: &LogBounds, since: Option<Offset>) -> StartPosition {
         let from = since.map(|offset| StartPosition::Offset(offset.max(log.first).0)).or(self.from);
         from.unwrap_or(StartPosition::Newest(self.count.or(self.newest).unwrap_or(DEFAULT_COUNT)))
     }
@@ -272,7 +272,7 @@ impl<'a> TailOutput<'a> {
     }
 
     async fn flush(&mut self) -> Result<(), CliError> {
-        self.table.render_pending().iter().for_each(|line| self.stdout.line(line));
+        self.table.render_pending().iter().for_each(|line| self.stdout.push_line(line));
         self.stdout.flush().await
     }
 
@@ -286,9 +286,9 @@ impl<'a> TailOutput<'a> {
 }
 
 pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    args.form.check()?;
+    args.form.validate()?;
     if matches!(args.output, Some(TailFormat::Json | TailFormat::Table)) && !args.form.is_default() {
-        return Err(CliExitCode::Usage.because(
+        return Err(CliExitCode::Usage.with_message(
             "--length-prefixed and --key-separator cannot be combined with `-o json` or `-o table`",
         ));
     }
@@ -296,24 +296,25 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
     let client = connection::connect(global).await?;
     let work = async {
         let since = match args.since {
-            Some(since) => Some(since.offset(&client, args.topic.as_deref()).await?),
+            Some(since) => Some(since.resolve_offset(&client, args.topic.as_deref()).await?),
             None => None,
         };
         // Record the producer's next sequence number, to detect later whether a trim removed unread records. Ignore
         // errors: not every reader is allowed to look up producers.
-        let producer = match args.filter().one_producer().filter(|_| args.follow) {
-            Some(name) => client.lookup(name).await.ok().flatten().map(|it| (it.id, it.next)),
+        let producer = match args.filter().single_producer_name().filter(|_| args.follow) {
+            Some(name) => client.producers().get(name).await.ok().flatten().map(|it| (it.id, it.next)),
             None => None,
         };
         let log = client.bounds(args.topic.as_deref()).await?;
         if let Some(name) = args.topic.as_deref().filter(|_| log.topic_id.is_none()) {
             match args.follow {
-                true => notice(&format!("waiting for the topic {name}, which does not exist yet")),
+                true => print_wait_notice(&format!("waiting for the topic {name}, which does not exist yet")),
                 false => _ = find_topic(&client, name).await?,
             }
         }
-        let mut range = args.print_range(&log, since)?;
-        if let (StartPosition::Newest(count), false) = (args.start(&log, since), args.filter().matches_all())
+        let mut range = args.range_to_print(&log, since)?;
+        if let (StartPosition::Newest(count), false) =
+            (args.start_position(&log, since), args.filter().matches_all())
         {
             range.first = find_newest_matching(&args, count, request_timeout, &client, &log).await?;
         }
@@ -323,7 +324,7 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
         let flushed = output.flush().await;
         let count = printed?;
         flushed?;
-        if let Some(name) = args.filter().one_producer()
+        if let Some(name) = args.filter().single_producer_name()
             && count == 0
             && !args.follow
         {
@@ -453,8 +454,8 @@ async fn continues_without_gap(
     next: Option<(ProducerId, Sequence)>,
     first: Offset,
 ) -> Result<bool, CliError> {
-    let (Some(name), Some(next)) = (filter.one_producer(), next) else { return Ok(false) };
-    if client.lookup(name).await.ok().flatten().is_some_and(|it| (it.id, it.next) == next) {
+    let (Some(name), Some(next)) = (filter.single_producer_name(), next) else { return Ok(false) };
+    if client.producers().get(name).await.ok().flatten().is_some_and(|it| (it.id, it.next) == next) {
         return Ok(true);
     }
     let end = client.bounds(filter.topic.as_deref()).await?.end;
@@ -471,7 +472,7 @@ fn trimmed_error(filter: &RecordFilter, from: Offset, first: Offset) -> CliError
     } else {
         ". They may not have matched the filter: the brokers count matching records only for consumer groups"
     };
-    CliExitCode::Precondition.because(format!(
+    CliExitCode::Precondition.with_message(format!(
         "the records from offset {from} to {} were trimmed before they were read{filter_note}. `--from {first}` \
          continues after them",
         first.0 - 1
@@ -496,7 +497,7 @@ mod tests {
             timeline: Timeline::default(),
             topic_id: None,
         };
-        let offset = |text| parse_from(text).unwrap().offset(&log).map(|offset| offset.0);
+        let offset = |text| parse_start_position(text).unwrap().resolve_offset(&log).map(|offset| offset.0);
         assert_eq!(
             ["start", "end", "10", "42", "50", "-1", "-40", "-1000"].map(offset),
             [10, 50, 10, 42, 50, 49, 10, 10].map(Ok)
@@ -511,7 +512,7 @@ mod tests {
             );
         }
         for invalid in ["", "-", "middle", "-x", "1.5", "--1"] {
-            assert!(parse_from(invalid).is_err(), "{invalid}");
+            assert!(parse_start_position(invalid).is_err(), "{invalid}");
         }
     }
 

@@ -6,11 +6,11 @@ use bytesize::ByteSize;
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
-    global_flags::{GlobalArgs, OutputFormat, number},
+    global_flags::{GlobalArgs, OutputFormat, parse_number},
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::{self, format_timestamp, plain_count},
+        humanize::{self, format_plain_count, format_timestamp},
         sanitize::sanitize,
         table::{RowStyle, Table},
     },
@@ -51,7 +51,7 @@ Examples:
   sequor topic create clicks --retention 7d,10GB")]
     Create {
         /// Name of the topic: 1 to 255 bytes without spaces, control characters or `*`.
-        #[arg(value_parser = topic_name)]
+        #[arg(value_parser = parse_topic_name)]
         name: String,
         #[arg(long, help = RETENTION_HELP, default_value = "log", value_parser = parse_retention)]
         retention: TopicRetention,
@@ -76,7 +76,7 @@ Examples:
   sequor topic describe orders -o json | jq .end_offset")]
     Describe {
         /// Name of the topic.
-        #[arg(value_parser = topic_name)]
+        #[arg(value_parser = parse_topic_name)]
         name: String,
         /// Output format.
         #[arg(short, long, default_value = "table")]
@@ -94,7 +94,7 @@ Examples:
   sequor topic alter clicks --retention 1d --yes")]
     Alter {
         /// Name of the topic.
-        #[arg(value_parser = topic_name)]
+        #[arg(value_parser = parse_topic_name)]
         name: String,
         #[arg(long, help = RETENTION_HELP, value_parser = parse_retention)]
         retention: TopicRetention,
@@ -112,10 +112,10 @@ Examples:
   sequor topic trim orders --before 1000")]
     Trim {
         /// Name of the topic.
-        #[arg(value_parser = topic_name)]
+        #[arg(value_parser = parse_topic_name)]
         name: String,
         /// Remove the records before this topic offset.
-        #[arg(long, value_name = "OFFSET", value_parser = number)]
+        #[arg(long, value_name = "OFFSET", value_parser = parse_number)]
         before: u64,
         #[command(flatten)]
         unprocessed: UnprocessedArgs,
@@ -130,7 +130,7 @@ Examples:
   sequor topic delete orders --yes")]
     Delete {
         /// Name of the topic.
-        #[arg(value_parser = topic_name)]
+        #[arg(value_parser = parse_topic_name)]
         name: String,
         /// Confirm the deletion, which cannot be undone.
         #[arg(long)]
@@ -139,7 +139,7 @@ Examples:
 }
 
 /// Validates a topic name on the command line.
-pub(crate) fn topic_name(text: &str) -> Result<String, String> {
+pub(crate) fn parse_topic_name(text: &str) -> Result<String, String> {
     check_topic_name(text).map(|()| text.to_owned()).map_err(|rejection| rejection.to_string())
 }
 
@@ -171,16 +171,17 @@ fn parse_retention(text: &str) -> Result<TopicRetention, String> {
 }
 
 pub(crate) fn format_retention(retention: TopicRetention) -> String {
-    let age = retention.age_ms().map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
+    let age =
+        retention.age_limit_ms().map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
     // Print a size in the kind of unit in which it was given.
     let size = |bytes: u64| {
         if bytes.is_multiple_of(1000) {
             ByteSize(bytes).display().si().to_string()
         } else {
-            humanize::bytes(bytes)
+            humanize::format_bytes(bytes)
         }
     };
-    let limits: Vec<_> = age.into_iter().chain(retention.bytes().map(size)).collect();
+    let limits: Vec<_> = age.into_iter().chain(retention.size_limit_bytes().map(size)).collect();
     match retention {
         TopicRetention::Log => "log".to_owned(),
         _ if limits.is_empty() => "forever".to_owned(),
@@ -210,11 +211,11 @@ impl<'a> TopicJson<'a> {
             id: topic.id.0,
             first_offset: topic.first.0,
             end_offset: topic.end.0,
-            records: topic.records(),
+            records: topic.record_count(),
             bytes: topic.bytes,
             retention: format_retention(topic.retention),
-            retention_ms: topic.retention.age_ms(),
-            retention_bytes: topic.retention.bytes(),
+            retention_ms: topic.retention.age_limit_ms(),
+            retention_bytes: topic.retention.size_limit_bytes(),
             last_write_ms: topic.last_write_ms,
         }
     }
@@ -223,19 +224,19 @@ impl<'a> TopicJson<'a> {
 const COLUMNS: [&str; 7] =
     ["name", "first offset", "end offset", "records", "size", "retention", "last write"];
 
-fn row(topic: &TopicInfo) -> [String; 7] {
+fn topic_row(topic: &TopicInfo) -> [String; 7] {
     [
         sanitize(&topic.name),
         topic.first.to_string(),
         topic.end.to_string(),
-        topic.records().to_string(),
-        humanize::bytes(topic.bytes),
+        topic.record_count().to_string(),
+        humanize::format_bytes(topic.bytes),
         format_retention(topic.retention),
         topic.last_write_ms.map_or_else(|| "-".to_owned(), |ms| format_timestamp(ms.cast_signed())),
     ]
 }
 
-fn name_last<T>(mut columns: [T; 7]) -> [T; 7] {
+fn move_name_column_last<T>(mut columns: [T; 7]) -> [T; 7] {
     columns.rotate_left(1);
     columns
 }
@@ -245,32 +246,42 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
     let work = async {
         match args.command {
             TopicCommand::Create { name, retention } => {
-                Ok(client.create_topic(&name, retention).await.map(drop)?)
+                Ok(client.topics().create(&name, retention).await.map(drop)?)
             }
-            TopicCommand::List { prefix, output } => list(&client, &prefix.unwrap_or_default(), output).await,
+            TopicCommand::List { prefix, output } => {
+                list_topics(&client, &prefix.unwrap_or_default(), output).await
+            }
             TopicCommand::Describe { name, output } => {
                 let (topic, erasure) =
-                    (find_topic(&client, &name).await?, client.topic_erasure(&name).await?);
-                describe(&topic, erasure, delaying_topic(&client, erasure).await.as_ref(), output)
+                    (find_topic(&client, &name).await?, client.topics().erasure(&name).await?);
+                describe_topic(
+                    &topic,
+                    erasure,
+                    topic_delaying_erasure(&client, erasure).await.as_ref(),
+                    output,
+                )
             }
             TopicCommand::Alter { name, retention, yes } => {
                 let topic = find_topic(&client, &name).await?;
                 if !yes && ![TopicRetention::FOREVER, topic.retention].contains(&retention) {
-                    return Err(unconfirmed("altered: the new retention may remove some of", &topic));
+                    return Err(confirmation_required_error(
+                        "altered: the new retention may remove some of",
+                        &topic,
+                    ));
                 }
-                Ok(client.set_topic_retention(&name, retention).await.map(drop)?)
+                Ok(client.topics().set_retention(&name, retention).await.map(drop)?)
             }
             TopicCommand::Trim { name, before, unprocessed } => {
-                let trimmed = client.trim_topic(&name, Offset(before), unprocessed.policy()).await;
-                buffered_stdout::print(&format!("{}\n", unprocessed.report(trimmed)?))
+                let trimmed = client.topics().trim(&name, Offset(before), unprocessed.policy()).await;
+                buffered_stdout::print(&format!("{}\n", unprocessed.report_trim_result(trimmed)?))
             }
             TopicCommand::Delete { name, yes } => {
                 let topic = find_topic(&client, &name).await?;
                 if !yes {
-                    return Err(unconfirmed("deleted: that would remove", &topic));
+                    return Err(confirmation_required_error("deleted: that would remove", &topic));
                 }
                 // Succeed even if the topic no longer exists: another client may have deleted it first.
-                Ok(client.delete_topic(&name).await.map(drop)?)
+                Ok(client.topics().delete(&name).await.map(drop)?)
             }
         }
     };
@@ -279,10 +290,10 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
     Ok(())
 }
 
-fn unconfirmed(what: &str, topic: &TopicInfo) -> CliError {
-    let (name, records) = (sanitize(&topic.name), plain_count(topic.records(), "record"));
+fn confirmation_required_error(what: &str, topic: &TopicInfo) -> CliError {
+    let (name, records) = (sanitize(&topic.name), format_plain_count(topic.record_count(), "record"));
     CliExitCode::Usage
-        .because(format!("the topic {name} was not {what} its {records}. Pass --yes to confirm"))
+        .with_message(format!("the topic {name} was not {what} its {records}. Pass --yes to confirm"))
 }
 
 /// Returns the state of the topic with this name.
@@ -290,18 +301,24 @@ fn unconfirmed(what: &str, topic: &TopicInfo) -> CliError {
 /// # Errors
 /// Fails if there is no such topic.
 pub(crate) async fn find_topic(client: &Client, name: &str) -> Result<TopicInfo, CliError> {
-    client.topic(name).await?.ok_or_else(|| CallError::Rejected(TopicError::NotFound.for_topic(name)).into())
+    client
+        .topics()
+        .get(name)
+        .await?
+        .ok_or_else(|| CallError::Rejected(TopicError::NotFound.into_rejection(name)).into())
 }
 
-async fn list(client: &Client, prefix: &str, format: OutputFormat) -> Result<(), CliError> {
-    let (topics, mut output) = (client.topics(prefix).await?, BufferedStdout::new());
+async fn list_topics(client: &Client, prefix: &str, format: OutputFormat) -> Result<(), CliError> {
+    let (topics, mut output) = (client.topics().list(prefix).await?, BufferedStdout::new());
     match format {
         OutputFormat::Json => topics.iter().for_each(|topic| output.push_json(&TopicJson::new(topic))),
         OutputFormat::Table => {
             // The name is the last column, so that a long one does not widen every row.
-            let mut table = Table::new(name_last(COLUMNS));
-            topics.iter().for_each(|topic| table.row(RowStyle::Plain, name_last(row(topic))));
-            output.buffer().extend_from_slice(table.text(0..4).as_bytes());
+            let mut table = Table::new(move_name_column_last(COLUMNS));
+            topics
+                .iter()
+                .for_each(|topic| table.add_row(RowStyle::Plain, move_name_column_last(topic_row(topic))));
+            output.buffer().extend_from_slice(table.render_text(0..4).as_bytes());
         }
     }
     output.flush().await
@@ -322,11 +339,11 @@ const DELAYING_BYTES_MIN: u64 = 4 << 20;
 
 /// Returns the largest topic with its own retention, if such topics may keep old segments on disk. Returns `None` if
 /// the client may not list the topics.
-async fn delaying_topic(client: &Client, erasure: TopicErasure) -> Option<TopicInfo> {
+async fn topic_delaying_erasure(client: &Client, erasure: TopicErasure) -> Option<TopicInfo> {
     if erasure == TopicErasure::Done {
         return None;
     }
-    let mut topics = client.topics("").await.ok()?;
+    let mut topics = client.topics().list("").await.ok()?;
     topics.retain(|topic| topic.retention != TopicRetention::Log);
     let kept_bytes: u64 = topics.iter().map(|topic| topic.bytes).sum();
     topics.into_iter().max_by_key(|topic| topic.bytes).filter(|_| kept_bytes >= DELAYING_BYTES_MIN)
@@ -340,8 +357,8 @@ fn explain_erasure(topic: &TopicInfo, erasure: TopicErasure) -> (&'static str, S
         TopicErasure::Done => ("done", "done: removed records are no longer on disk".to_owned()),
         TopicErasure::Within(ms) => {
             let time = match ms.div_ceil(3_600_000) {
-                hours @ ..=48 => plain_count(hours, "hour"),
-                hours => plain_count(hours.div_ceil(24), "day"),
+                hours @ ..=48 => format_plain_count(hours, "hour"),
+                hours => format_plain_count(hours.div_ceil(24), "day"),
             };
             ("scheduled", format!("{stays} for up to about {time}"))
         }
@@ -362,7 +379,7 @@ fn explain_erasure(topic: &TopicInfo, erasure: TopicErasure) -> (&'static str, S
     }
 }
 
-fn describe(
+fn describe_topic(
     topic: &TopicInfo,
     erasure: TopicErasure,
     delaying: Option<&TopicInfo>,
@@ -370,7 +387,7 @@ fn describe(
 ) -> Result<(), CliError> {
     let (word, sentence) = explain_erasure(topic, erasure);
     let delay = delaying.map(|kept| {
-        let (name, size) = (sanitize(&kept.name), humanize::bytes(kept.bytes));
+        let (name, size) = (sanitize(&kept.name), humanize::format_bytes(kept.bytes));
         let text = format!(
             "a segment with kept records stays until more has been trimmed than topics keep. The topic {name} keeps \
              {size}: trim it, or wait for more records to pass through the log"
@@ -390,7 +407,7 @@ fn describe(
             serde_json::to_string(&json).expect("a description has only string keys") + "\n"
         }
         OutputFormat::Table => {
-            let lines = COLUMNS.into_iter().zip(row(topic)).chain([("erasure", sentence)]).chain(delay);
+            let lines = COLUMNS.into_iter().zip(topic_row(topic)).chain([("erasure", sentence)]).chain(delay);
             lines.map(|(label, value)| format!("{label:<14}{value}\n")).collect()
         }
     })

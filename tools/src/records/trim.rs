@@ -12,10 +12,10 @@ use sequor_cli_common::{
     cluster_status::{self, BrokerStatusRow, STATUS_TIMEOUT},
     connection,
     exit_codes::{CliError, CliExitCode},
-    global_flags::{GlobalArgs, number},
+    global_flags::{GlobalArgs, parse_number},
     terminal::{
         buffered_stdout::BufferedStdout,
-        cluster_wait_notice::{self, NOTICE_DELAY, WaitNoticeDelay, notice},
+        cluster_wait_notice::{self, NOTICE_DELAY, WaitNoticeDelay, print_wait_notice},
         sanitize::sanitize,
     },
 };
@@ -52,7 +52,7 @@ Examples:
   sequor trim --before 1000000 --yes")]
 pub(crate) struct TrimArgs {
     /// Delete the records before this offset.
-    #[arg(long, value_name = "OFFSET", value_parser = number)]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_number)]
     before: u64,
     #[command(flatten)]
     unprocessed: UnprocessedArgs,
@@ -82,10 +82,13 @@ impl UnprocessedArgs {
     }
 
     /// Prints which records a trim has kept for consumer groups, and returns the new first offset.
-    pub(super) fn report(&self, trimmed: Result<TrimResult, ConsumerError>) -> Result<Offset, CliError> {
+    pub(super) fn report_trim_result(
+        &self,
+        trimmed: Result<TrimResult, ConsumerError>,
+    ) -> Result<Offset, CliError> {
         let TrimResult { first, unprocessed, .. } = trimmed.map_err(trim_failure)?;
         if self.keep_unread {
-            unprocessed.iter().for_each(|kept| notice(&describe_retained(kept)));
+            unprocessed.iter().for_each(|kept| print_wait_notice(&describe_retained(kept)));
         }
         Ok(first)
     }
@@ -93,18 +96,22 @@ impl UnprocessedArgs {
 
 pub(crate) async fn run(args: TrimArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let client = connection::connect(global).await?;
-    let deadline = Instant::now() + connection::config(global)?.request_timeout;
+    let deadline = Instant::now() + connection::load_client_config(global)?.request_timeout;
     let mut output = BufferedStdout::new();
     let work = async {
         // Clamp to the end offset: no group can miss records that do not exist yet.
         let before = Offset(args.before).min(client.end().await?.end);
         let initial = fetch_progress(&client).await?;
-        let first = args.unprocessed.report(client.trim_with(before, args.unprocessed.policy()).await)?;
-        output.line(&first.to_string());
+        let first = args
+            .unprocessed
+            .report_trim_result(client.cluster().trim_log_with(before, args.unprocessed.policy()).await)?;
+        output.push_line(&first.to_string());
         output.flush().await?;
         if !args.no_wait {
             let brokers = wait_for_space(&client, deadline).await?;
-            brokers.iter().for_each(|(id, broker)| notice(&broker.describe_freed(*id, initial.get(id))));
+            brokers
+                .iter()
+                .for_each(|(id, broker)| print_wait_notice(&broker.describe_freed(*id, initial.get(id))));
         }
         Ok(())
     };
@@ -116,7 +123,7 @@ pub(crate) async fn run(args: TrimArgs, global: &GlobalArgs) -> Result<(), CliEr
 /// Converts an error from trimming into a failure that names the flags for unprocessed records.
 fn trim_failure(error: ConsumerError) -> CliError {
     match error {
-        ConsumerError::Unprocessed(_) => CliExitCode::Precondition.because(format!(
+        ConsumerError::Unprocessed(_) => CliExitCode::Precondition.with_message(format!(
             "{error}. --keep-unread keeps those records, --yes deletes them anyway, and `sequor consumer delete` \
              removes a group that is no longer needed"
         )),
@@ -137,10 +144,10 @@ fn describe_retained(
 /// A broker's progress in freeing disk space.
 #[derive(Debug)]
 struct TrimProgress {
-    commit: u64,
-    applied: u64,
+    commit_index: u64,
+    applied_index: u64,
     removed_bytes: u64,
-    is_full: bool,
+    is_disk_full: bool,
     retention: RetentionStatus,
 }
 
@@ -151,13 +158,13 @@ impl TrimProgress {
         let removed_before = initial.map_or(0, |initial| initial.removed_bytes);
         let freed = self.removed_bytes.checked_sub(removed_before).unwrap_or(self.removed_bytes);
         let mut text = format!("broker {id} has freed {} MiB", freed >> 20);
-        if freed == 0 && !self.is_full && initial.is_some_and(|initial| initial.is_full) {
+        if freed == 0 && !self.is_disk_full && initial.is_some_and(|initial| initial.is_disk_full) {
             text = format!("broker {id} has space again");
         }
         if self.retention.is_reclaiming {
             return text + " so far, and continues in the background";
         }
-        if self.is_full {
+        if self.is_disk_full {
             text += ", and its log still cannot grow";
         }
         for pin in self.retention.pins.iter().filter(|pin| pin.holder != LogPinHolder::Records) {
@@ -172,7 +179,7 @@ impl TrimProgress {
 async fn fetch_progress(client: &Client) -> Result<BTreeMap<u64, TrimProgress>, CliError> {
     let brokers = cluster_status::KnownBrokers::discover(client, STATUS_TIMEOUT).await?;
     let (rows, healths) = tokio::join!(
-        brokers.fetch_rows(client, STATUS_TIMEOUT),
+        brokers.fetch_status_rows(client, STATUS_TIMEOUT),
         check::fetch_health(client, &brokers.brokers, STATUS_TIMEOUT)
     );
     let to_progress = |row: &BrokerStatusRow| {
@@ -181,10 +188,10 @@ async fn fetch_progress(client: &Client) -> Result<BTreeMap<u64, TrimProgress>, 
         Some((
             row.id,
             TrimProgress {
-                commit: row.commit?,
-                applied: row.applied?,
+                commit_index: row.commit?,
+                applied_index: row.applied?,
                 removed_bytes,
-                is_full: row.exhausted.is_some(),
+                is_disk_full: row.exhausted.is_some(),
                 retention,
             },
         ))
@@ -208,16 +215,16 @@ async fn wait_for_space(client: &Client, deadline: Instant) -> Result<BTreeMap<u
             busy_at = Instant::now();
         }
         let may_resume =
-            brokers.values().any(|broker| broker.is_full) && busy_at.elapsed() < FULL_DISK_IDLE_TIME;
+            brokers.values().any(|broker| broker.is_disk_full) && busy_at.elapsed() < FULL_DISK_IDLE_TIME;
         let is_quiet = !is_busy && !may_resume;
-        let is_applied = |commit| brokers.values().all(|broker| broker.applied >= commit);
+        let is_applied = |commit| brokers.values().all(|broker| broker.applied_index >= commit);
         if is_quiet && quiet_commit.is_some_and(is_applied) || Instant::now() >= deadline {
             return Ok(brokers);
         }
         quiet_commit =
-            quiet_commit.or(brokers.values().map(|broker| broker.commit).max()).filter(|_| is_quiet);
+            quiet_commit.or(brokers.values().map(|broker| broker.commit_index).max()).filter(|_| is_quiet);
         if started.elapsed() >= NOTICE_DELAY && !std::mem::replace(&mut is_logged, true) {
-            notice("waiting for the brokers to delete segments");
+            print_wait_notice("waiting for the brokers to delete segments");
         }
         sleep(POLL_INTERVAL).await;
     }

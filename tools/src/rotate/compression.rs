@@ -51,7 +51,7 @@ impl PendingCompression {
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
             if entry.file_name().as_bytes().starts_with(prefix.as_bytes()) {
-                remove(&entry.path())?;
+                remove_if_exists(&entry.path())?;
             }
         }
         let new = tempfile::Builder::new().prefix(&prefix).tempfile_in(directory)?;
@@ -81,12 +81,12 @@ impl PendingCompression {
         }
         new.persist(gz_path(&old))?;
         sync_parent_dir(&old)?;
-        remove(&old).map(|()| true)
+        remove_if_exists(&old).map(|()| true)
     }
 }
 
 /// Removes a file, ignoring the error if it is already gone.
-fn remove(path: &Path) -> io::Result<()> {
+fn remove_if_exists(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
         .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

@@ -51,7 +51,7 @@ pub(super) enum RotateOutcome {
 #[derive(Clone, Debug)]
 pub(super) struct RetentionCutoff {
     /// The first period whose files are kept.
-    pub(super) period: String,
+    pub(super) first_kept_period: String,
     /// Files modified since this time are kept.
     pub(super) modified_cutoff: SystemTime,
 }
@@ -61,8 +61,9 @@ impl RetentionCutoff {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let period = name.strip_suffix(GZIP_SUFFIX).unwrap_or(&name).rsplit('-').next().unwrap_or_default();
         // Compare only the digits that both period names have, because one may include the hour and the other not.
-        let digits = period.len().min(self.period.len());
-        Ok(period[..digits] < self.period[..digits] && fs::metadata(path)?.modified()? < self.modified_cutoff)
+        let digits = period.len().min(self.first_kept_period.len());
+        Ok(period[..digits] < self.first_kept_period[..digits]
+            && fs::metadata(path)?.modified()? < self.modified_cutoff)
     }
 }
 
@@ -90,7 +91,7 @@ impl LogFile<'_> {
     /// Returns whether this path is a rotated file of one of `logs`.
     pub(super) fn is_rotated_from(self, logs: &[PathBuf]) -> bool {
         let of = |log: &PathBuf| self.0.as_os_str().as_bytes().strip_prefix(log.as_os_str().as_bytes());
-        logs.iter().filter_map(of).any(|rest| rest.strip_prefix(b"-").is_some_and(is_period))
+        logs.iter().filter_map(of).any(|rest| rest.strip_prefix(b"-").is_some_and(is_period_suffix))
     }
 
     /// Renames the log to its name for `period`. If `recreate`, also creates an empty log with the same owner and
@@ -98,7 +99,7 @@ impl LogFile<'_> {
     ///
     /// # Errors
     /// Returns any file system error. The operation is safe to retry.
-    pub(super) fn rename(self, period: &str, recreate: bool) -> io::Result<RotateOutcome> {
+    pub(super) fn rotate_by_rename(self, period: &str, recreate: bool) -> io::Result<RotateOutcome> {
         let _lock = lock_log(self.0)?;
         let taken = self.rotated_path(period);
         if !path_exists(&taken)? {
@@ -154,7 +155,7 @@ impl LogFile<'_> {
     ///
     /// # Errors
     /// Returns any file system error. The operation is safe to retry.
-    pub(super) fn copy(self, period: &str) -> io::Result<RotateOutcome> {
+    pub(super) fn rotate_by_copy_truncate(self, period: &str) -> io::Result<RotateOutcome> {
         let taken = self.rotated_path(period);
         if fs::metadata(self.0).is_ok_and(|found| !found.is_file()) {
             return Ok(RotateOutcome::NotAFile);
@@ -205,7 +206,7 @@ impl LogFile<'_> {
         let mut taken = Vec::new();
         for entry in fs::read_dir(directory)? {
             let entry = entry?.file_name();
-            if entry.as_bytes().strip_prefix(&name[..]).is_some_and(is_period) {
+            if entry.as_bytes().strip_prefix(&name[..]).is_some_and(is_period_suffix) {
                 taken.push(directory.join(entry));
             }
         }
@@ -215,7 +216,10 @@ impl LogFile<'_> {
 
     /// Returns the uncompressed rotated files, split into those in use and the others. Ignores the `skip_newest` newest
     /// rotated files.
-    pub(super) fn uncompressed(self, skip_newest: usize) -> io::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
+    pub(super) fn uncompressed_files_by_use(
+        self,
+        skip_newest: usize,
+    ) -> io::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
         let taken = self.rotated_files()?;
         let plain = taken[..taken.len().saturating_sub(skip_newest)].iter();
         let plain = plain.filter(|path| path.extension().is_none_or(|extension| extension != "gz"));
@@ -227,7 +231,11 @@ impl LogFile<'_> {
     ///
     /// # Errors
     /// Returns any file system error. The operation is safe to retry.
-    pub(super) fn prune(self, kept: usize, oldest: Option<&RetentionCutoff>) -> io::Result<Vec<PathBuf>> {
+    pub(super) fn prune_rotated_files(
+        self,
+        kept: usize,
+        oldest: Option<&RetentionCutoff>,
+    ) -> io::Result<Vec<PathBuf>> {
         let taken = self.rotated_files()?;
         // Count periods, not files: a run killed during compression may have left both the original and the `.gz` file
         // of a period.
@@ -272,7 +280,7 @@ pub(super) fn path_text(path: &Path) -> String {
 }
 
 /// Returns whether `end` is the suffix of a rotated file: a period name, optionally followed by `.gz`.
-fn is_period(end: &[u8]) -> bool {
+fn is_period_suffix(end: &[u8]) -> bool {
     let period = end.strip_suffix(GZIP_SUFFIX.as_bytes()).unwrap_or(end);
     [8, 10].contains(&period.len()) && period.iter().all(u8::is_ascii_digit)
 }
@@ -367,10 +375,10 @@ mod tests {
     use super::*;
 
     const ROTATE_METHODS: [fn(LogFile<'_>, &str) -> io::Result<RotateOutcome>; 2] =
-        [|log, period| log.rename(period, true), |log, period| log.copy(period)];
+        [|log, period| log.rotate_by_rename(period, true), |log, period| log.rotate_by_copy_truncate(period)];
 
     /// Creates a temporary directory with a log that contains `text`.
-    fn log(text: &str) -> (tempfile::TempDir, PathBuf) {
+    fn create_temp_log(text: &str) -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("shop.log");
         fs::write(&path, text).unwrap();
@@ -379,37 +387,37 @@ mod tests {
 
     #[test]
     fn rename_is_idempotent_within_a_period() {
-        let (_dir, path) = log("one\n");
+        let (_dir, path) = create_temp_log("one\n");
         fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
         let mut program = OpenOptions::new().append(true).open(&path).unwrap();
-        assert_eq!(LogFile(&path).rename("20261220", true).unwrap(), RotateOutcome::Rotated);
+        assert_eq!(LogFile(&path).rotate_by_rename("20261220", true).unwrap(), RotateOutcome::Rotated);
         program.write_all(b"two\n").unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o640);
         fs::write(&path, "three\n").unwrap();
-        assert_eq!(LogFile(&path).rename("20261220", true).unwrap(), RotateOutcome::Rotated);
+        assert_eq!(LogFile(&path).rotate_by_rename("20261220", true).unwrap(), RotateOutcome::Rotated);
         assert_eq!(fs::read_to_string(LogFile(&path).rotated_path("20261220")).unwrap(), "one\ntwo\n");
         assert_eq!(fs::read_to_string(&path).unwrap(), "three\n");
         fs::remove_file(&path).unwrap();
-        LogFile(&path).rename("20261220", true).unwrap();
+        LogFile(&path).rotate_by_rename("20261220", true).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"", "a run killed before creating the new log is completed");
     }
 
     #[test]
     fn no_create_leaves_no_empty_log_and_old_files_expire_by_age() {
-        let (_dir, path) = log("one\n");
-        assert_eq!(LogFile(&path).rename("20261220", false).unwrap(), RotateOutcome::Rotated);
+        let (_dir, path) = create_temp_log("one\n");
+        assert_eq!(LogFile(&path).rotate_by_rename("20261220", false).unwrap(), RotateOutcome::Rotated);
         assert!(!path.exists());
         assert_eq!(
-            LogFile(&path).rename("20261220", false).unwrap(),
+            LogFile(&path).rotate_by_rename("20261220", false).unwrap(),
             RotateOutcome::Rotated,
             "a retry after a kill succeeds"
         );
         fs::write(LogFile(&path).rotated_path("2026121923"), "").unwrap();
         let prune = |period: &str, written| {
             LogFile(&path)
-                .prune(
+                .prune_rotated_files(
                     usize::MAX,
-                    Some(&RetentionCutoff { period: period.to_owned(), modified_cutoff: written }),
+                    Some(&RetentionCutoff { first_kept_period: period.to_owned(), modified_cutoff: written }),
                 )
                 .unwrap();
         };
@@ -423,16 +431,16 @@ mod tests {
 
     #[test]
     fn rename_recovers_from_a_kill_between_link_and_unlink() {
-        let (_dir, path) = log("one\n");
+        let (_dir, path) = create_temp_log("one\n");
         fs::hard_link(&path, LogFile(&path).rotated_path("20261220")).unwrap();
-        assert_eq!(LogFile(&path).rename("20261220", true).unwrap(), RotateOutcome::Rotated);
+        assert_eq!(LogFile(&path).rotate_by_rename("20261220", true).unwrap(), RotateOutcome::Rotated);
         assert_eq!(fs::read(&path).unwrap(), b"");
         assert_eq!(fs::read_to_string(LogFile(&path).rotated_path("20261220")).unwrap(), "one\n");
     }
 
     #[test]
     fn empty_or_missing_log_is_skipped() {
-        let (_dir, path) = log("");
+        let (_dir, path) = create_temp_log("");
         let absent = path.with_extension("none");
         for rotate in ROTATE_METHODS {
             assert_eq!(rotate(LogFile(&path), "20261220").unwrap(), RotateOutcome::Empty);
@@ -443,7 +451,7 @@ mod tests {
 
     #[test]
     fn directories_and_rotated_files_are_not_treated_as_logs() {
-        let (dir, path) = log("one\n");
+        let (dir, path) = create_temp_log("one\n");
         for rotate in ROTATE_METHODS {
             assert_eq!(rotate(LogFile(dir.path()), "20261220").unwrap(), RotateOutcome::NotAFile);
         }
@@ -458,7 +466,7 @@ mod tests {
 
     #[test]
     fn symlink_resolves_to_its_log() {
-        let (dir, path) = log("one\n");
+        let (dir, path) = create_temp_log("one\n");
         let link = dir.path().join("link.log");
         std::os::unix::fs::symlink("shop.log", &link).unwrap();
         assert_eq!(resolve_symlinks(&link).unwrap(), path);
@@ -468,10 +476,10 @@ mod tests {
 
     #[test]
     fn copy_does_not_write_through_a_planted_symlink() {
-        let (dir, path) = log("one\n");
+        let (dir, path) = create_temp_log("one\n");
         let elsewhere = dir.path().join("elsewhere");
         std::os::unix::fs::symlink(&elsewhere, LogFile(&path).rotated_path("20261220")).unwrap();
-        LogFile(&path).copy("20261220").unwrap_err();
+        LogFile(&path).rotate_by_copy_truncate("20261220").unwrap_err();
         assert!(!elsewhere.exists());
         assert_eq!(fs::read_to_string(&path).unwrap(), "one\n");
     }
@@ -480,9 +488,9 @@ mod tests {
     fn interrupted_copy_is_completed_from_any_point() {
         let text = "a line\n".repeat(20_000);
         for copied in [0, 1, 70_000, text.len()] {
-            let (_dir, path) = log(&text);
+            let (_dir, path) = create_temp_log(&text);
             fs::write(LogFile(&path).rotated_path("20261220"), &text[..copied]).unwrap();
-            assert_eq!(LogFile(&path).copy("20261220").unwrap(), RotateOutcome::Rotated);
+            assert_eq!(LogFile(&path).rotate_by_copy_truncate("20261220").unwrap(), RotateOutcome::Rotated);
             assert_eq!(
                 fs::read_to_string(LogFile(&path).rotated_path("20261220")).unwrap(),
                 text,
@@ -491,27 +499,27 @@ mod tests {
             assert_eq!(fs::read(&path).unwrap(), b"");
         }
         // The run was killed after truncating the log, and the program has written to it since.
-        let (_dir, path) = log("later\n");
+        let (_dir, path) = create_temp_log("later\n");
         fs::write(LogFile(&path).rotated_path("20261220"), &text).unwrap();
-        LogFile(&path).copy("20261220").unwrap();
+        LogFile(&path).rotate_by_copy_truncate("20261220").unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "later\n");
         assert_eq!(fs::read_to_string(LogFile(&path).rotated_path("20261220")).unwrap(), text);
     }
 
     #[test]
     fn log_locked_by_another_run_is_not_rotated() {
-        let (_dir, path) = log("one\n");
+        let (_dir, path) = create_temp_log("one\n");
         let other = lock_log(&path).unwrap();
         for rotate in ROTATE_METHODS {
             assert_eq!(rotate(LogFile(&path), "20261220").unwrap_err().kind(), io::ErrorKind::WouldBlock);
         }
         drop(other);
-        assert_eq!(LogFile(&path).copy("20261220").unwrap(), RotateOutcome::Rotated);
+        assert_eq!(LogFile(&path).rotate_by_copy_truncate("20261220").unwrap(), RotateOutcome::Rotated);
     }
 
     #[test]
     fn oldest_rotated_files_are_compressed_and_pruned() {
-        let (dir, path) = log("now\n");
+        let (dir, path) = create_temp_log("now\n");
         let of = |name: &str| dir.path().join(name);
         for day in 10..15 {
             fs::write(LogFile(&path).rotated_path(&format!("202612{day}")), format!("{day}\n")).unwrap();
@@ -522,13 +530,13 @@ mod tests {
         let in_latin_1 = dir.path().join(OsStr::from_bytes(b"m\xfcller.log"));
         fs::write(LogFile(&in_latin_1).rotated_path("20261210"), "").unwrap();
         assert_eq!(LogFile(&in_latin_1).rotated_files().unwrap().len(), 1);
-        for old in LogFile(&path).uncompressed(1).unwrap().1 {
+        for old in LogFile(&path).uncompressed_files_by_use(1).unwrap().1 {
             fs::rename(&old, gz_path(&old)).unwrap();
         }
-        assert_eq!(LogFile(&path).uncompressed(1).unwrap(), Default::default());
+        assert_eq!(LogFile(&path).uncompressed_files_by_use(1).unwrap(), Default::default());
         assert!(of("shop.log-20261213.gz").exists() && of("shop.log-20261214").exists());
         fs::write(of("shop.log-20261213"), "it is compressed already").unwrap();
-        LogFile(&path).prune(3, None).unwrap();
+        LogFile(&path).prune_rotated_files(3, None).unwrap();
         fs::remove_file(of("shop.log-20261213")).unwrap();
         let skip_newest: Vec<_> = LogFile(&path).rotated_files().unwrap();
         assert_eq!(

@@ -32,7 +32,7 @@ use clap::ValueHint;
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
-    global_flags::{GlobalArgs, duration, session_ttl},
+    global_flags::{GlobalArgs, parse_duration, parse_session_ttl},
     signals::ShutdownSignalListener,
     terminal::{
         buffered_stdout,
@@ -50,7 +50,7 @@ use tokio::task::spawn_blocking;
 use self::{
     compression::PendingCompression,
     file_operations::{LogFile, RetentionCutoff, RotateOutcome, path_text},
-    period::{RotationPeriod, period_of},
+    period::{RotationPeriod, period_of_run_id},
     unfinished_rotations::{COMMAND_STEP, UnfinishedRotations},
 };
 use crate::supervisor::{CommandArgs, STOP_ON_SIGNAL, SupervisedCommand, Supervisor, WaitArgs};
@@ -96,7 +96,7 @@ pub(crate) struct RotateArgs {
     keep: Option<u32>,
 
     /// Delete rotated files older than this, such as 14d. Applies to all logs that this rotation has ever handled.
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     max_age: Option<Duration>,
 
     /// Do not create an empty log after renaming: for a program that creates its own, or a new one at each start.
@@ -120,7 +120,7 @@ pub(crate) struct RotateArgs {
     wait: WaitArgs,
 
     /// Lock TTL: how long the next run waits if this one is killed. From 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = session_ttl)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_session_ttl)]
     ttl: Duration,
 
     /// Command to run after the logs are renamed, without a shell. It gets the new names in SEQUOR_ROTATED, one per
@@ -138,8 +138,9 @@ pub(crate) async fn run(args: RotateArgs, global: &GlobalArgs) -> Result<(), Cli
         return rotated_path.map(drop);
     };
     let supervisor = Supervisor::new(run.validity(), STOP_ON_SIGNAL, global);
-    let rotation = LogRotator { args: &args, client: &client, id: &id, run: &run, supervisor: &supervisor };
-    let done = supervisor.supervise(&mut interruptions, Box::pin(rotation.work())).await;
+    let rotation =
+        LogRotator { args: &args, client: &client, run_id: &id, run: &run, supervisor: &supervisor };
+    let done = supervisor.supervise(&mut interruptions, Box::pin(rotation.rotate_all_logs())).await;
     if supervisor.release_lease(run.release()).await {
         client.close_without_flush().await;
     }
@@ -161,7 +162,7 @@ fn job_name(args: &RotateArgs) -> String {
 
 /// Returns the id of this machine's run for the current period.
 async fn current_run_id(args: &RotateArgs, client: &Client) -> Result<String, CliError> {
-    let period = args.every.name(&args.timezone, client.time_ms().await?)?;
+    let period = args.every.current_period_name(&args.timezone, client.time_ms().await?)?;
     Ok(format!("{}/{period}", rustix::system::uname().nodename().to_string_lossy()))
 }
 
@@ -172,8 +173,8 @@ async fn acquire_run(
 ) -> Result<Option<(JobStepRunner, String)>, CliError> {
     let mut id = current_run_id(args, client).await?;
     loop {
-        let steps = JobRunHandle::new(client, job_name(args), &id).wait(args.wait.time());
-        if was_done(args, &steps, &id).await? {
+        let steps = JobRunHandle::new(client, job_name(args), &id).wait(args.wait.max_wait());
+        if is_rotation_done(args, &steps, &id).await? {
             return Ok(None);
         }
         let acquire = async { Ok(steps.run(connection::process_name(), args.ttl).await?) };
@@ -190,7 +191,7 @@ async fn acquire_run(
 }
 
 /// Returns whether the rotation is already done for this period. Fails if it was done with different logs.
-async fn was_done(args: &RotateArgs, steps: &JobRunHandle, id: &str) -> Result<bool, CliError> {
+async fn is_rotation_done(args: &RotateArgs, steps: &JobRunHandle, id: &str) -> Result<bool, CliError> {
     let tasks = steps.steps().await?;
     if !tasks.iter().any(|task| task.name == FINAL_STEP && task.state == TaskState::Done) {
         return Ok(false);
@@ -205,7 +206,7 @@ async fn was_done(args: &RotateArgs, steps: &JobRunHandle, id: &str) -> Result<b
         |step: &&str| !named.contains(*step) && Path::new(step).is_absolute() && Path::new(step).exists();
     let is_other = args.files.iter().any(is_new) && done.iter().any(is_omitted);
     if is_other || !steps.matches_content(&log_directories(args)).await? {
-        return Err(CliExitCode::Precondition.because(format!(
+        return Err(CliExitCode::Precondition.with_message(format!(
             "nothing was rotated: different log files were rotated under the name {} in this period. Use another \
              name for these files",
             args.name
@@ -224,21 +225,24 @@ fn resolve_path(path: &Path) -> PathBuf {
 struct LogRotator<'a> {
     args: &'a RotateArgs,
     client: &'a Client,
-    id: &'a str,
+    run_id: &'a str,
     run: &'a JobStepRunner,
     supervisor: &'a Supervisor,
 }
 
 impl LogRotator<'_> {
-    async fn work(&self) -> Result<(), CliError> {
+    async fn rotate_all_logs(&self) -> Result<(), CliError> {
         let (args, client) = (self.args, self.client);
-        if was_done(args, self.run.handle(), self.id).await? {
+        if is_rotation_done(args, self.run.handle(), self.run_id).await? {
             return Ok(());
         }
         let files: Vec<_> = args.files.iter().map(|path| resolve_path(path)).collect();
         let finish = async |path: &Path, period: &str| self.rotate(path, period).await;
-        let UnfinishedRotations { logs: earlier, awaiting_command: mut rotated, unfinished } =
-            UnfinishedRotations::load(client, &job_name(args), self.id, finish).await?;
+        let UnfinishedRotations {
+            rotated_logs: earlier,
+            files_awaiting_command: mut rotated,
+            unfinished_runs,
+        } = UnfinishedRotations::load(client, &job_name(args), self.run_id, finish).await?;
         // Exclude rotated files, which a glob also matches. The set also deduplicates paths that resolve to the same
         // log.
         let is_old =
@@ -253,14 +257,14 @@ impl LogRotator<'_> {
             rotated.extend(
                 self.rotate_step(path, has_started)
                     .await?
-                    .then(|| LogFile(path).rotated_path(period_of(self.id))),
+                    .then(|| LogFile(path).rotated_path(period_of_run_id(self.run_id))),
             );
         }
         if !args.command.is_empty() && !rotated.is_empty() {
-            self.run_command(&rotated).await?;
+            self.run_post_rotate_command(&rotated).await?;
         }
         // The program has now reopened its logs, so the unfinished runs of past periods can be cancelled.
-        for steps in unfinished {
+        for steps in unfinished_runs {
             steps.cancel().await?;
         }
         logs.extend(&earlier);
@@ -287,7 +291,7 @@ impl LogRotator<'_> {
     /// Runs the step that rotates one log, unless it is done. Returns false if there was nothing to rotate.
     async fn rotate_step(&self, path: &Path, has_started: bool) -> Result<bool, CliError> {
         let step = path_text(path);
-        let period = period_of(self.id).to_owned();
+        let period = period_of_run_id(self.run_id).to_owned();
         let rotated_path = LogFile(path).rotated_path(&period);
         // Once the start of this step is recorded, a file with the rotated name can only come from an earlier attempt
         // that was killed.
@@ -298,7 +302,7 @@ impl LogRotator<'_> {
             }
             let period = period.clone();
             if self.run_file_op("inspect", path, move |log| log.has_rotated_file(&period)).await? {
-                return Err(CliExitCode::Error.because(format!(
+                return Err(CliExitCode::Error.with_message(format!(
                     "cannot rotate the log file: {} or its .gz already exists, and this rotation did not create \
                      it. Move that file away, or let the program that created it rotate this log for the rest of \
                      the period",
@@ -329,18 +333,22 @@ impl LogRotator<'_> {
     async fn rotate(&self, path: &Path, period: &str) -> Result<RotateOutcome, CliError> {
         let (period, is_copied, recreate) = (period.to_owned(), self.args.copy, !self.args.no_create);
         let take = move |log: LogFile<'_>| {
-            if is_copied { log.copy(&period) } else { log.rename(&period, recreate) }
+            if is_copied {
+                log.rotate_by_copy_truncate(&period)
+            } else {
+                log.rotate_by_rename(&period, recreate)
+            }
         };
         self.run_file_op("rotate", path, take).await
     }
 
     /// Runs the post-rotation command. An interrupted command runs again, because skipping it would leave the program
     /// writing to its old log.
-    async fn run_command(&self, rotated: &[PathBuf]) -> Result<(), CliError> {
+    async fn run_post_rotate_command(&self, rotated: &[PathBuf]) -> Result<(), CliError> {
         let mut slot = self.supervisor.reserve_slot()?;
         let Some(mut attempt) = self.start_step(COMMAND_STEP).await? else { return Ok(()) };
         let names: Vec<_> = rotated.iter().map(|path| path.as_os_str().as_bytes()).collect();
-        let command = self.args.supervision.command(&self.args.command).unattended();
+        let command = self.args.supervision.command(&self.args.command).detach_from_terminal();
         let reason = match slot
             .run(command.env("SEQUOR_ROTATED", OsStr::from_bytes(&names.join(&b'\n'))))
             .await?
@@ -349,7 +357,7 @@ impl LogRotator<'_> {
             code => format!("exit code {code}"),
         };
         attempt.report_work(WorkOutcome::Failed { reason: reason.clone(), is_declared_safe: true }).await?;
-        Err(CliExitCode::Error.because(format!(
+        Err(CliExitCode::Error.with_message(format!(
             "the logs were rotated, but the post-rotation command failed: {reason}. The next run retries the command"
         )))
     }
@@ -362,13 +370,15 @@ impl LogRotator<'_> {
         // Delete first: `gzip` may need the disk space.
         for path in logs.iter().filter(|_| args.keep.is_some() || cutoff.is_some()) {
             let (kept, cutoff) = (args.keep.map_or(usize::MAX, |kept| kept as usize), cutoff.clone());
-            let prune = move |log: LogFile<'_>| log.prune(kept, cutoff.as_ref());
+            let prune = move |log: LogFile<'_>| log.prune_rotated_files(kept, cutoff.as_ref());
             in_use.extend(self.run_file_op("delete the rotated files of", path, prune).await?);
         }
         for path in logs.iter().filter(|_| args.compress) {
             let left = usize::from(!args.copy);
             let (used, free) = self
-                .run_file_op("list the rotated files of", path, move |log| log.uncompressed(left))
+                .run_file_op("list the rotated files of", path, move |log| {
+                    log.uncompressed_files_by_use(left)
+                })
                 .await?;
             in_use.extend(used);
             for old in free {
@@ -379,7 +389,7 @@ impl LogRotator<'_> {
             let message = format!(
                 "{path} is skipped: a process is still writing to it. Make that process reopen its log"
             );
-            buffered_stdout::notice("sequor rotate", &message);
+            buffered_stdout::print_notice("sequor rotate", &message);
         }
         Ok(())
     }
@@ -390,8 +400,8 @@ impl LogRotator<'_> {
         let now_ms = u64::try_from(self.client.time_ms().await?).unwrap_or(0);
         let then = Duration::from_millis(now_ms).saturating_sub(age);
         let then_ms = i64::try_from(then.as_millis()).unwrap_or(i64::MAX);
-        let period = self.args.every.name(&self.args.timezone, then_ms)?;
-        Ok(Some(RetentionCutoff { period, modified_cutoff: UNIX_EPOCH + then }))
+        let first_kept_period = self.args.every.current_period_name(&self.args.timezone, then_ms)?;
+        Ok(Some(RetentionCutoff { first_kept_period, modified_cutoff: UNIX_EPOCH + then }))
     }
 
     /// Replaces a rotated file with a compressed one. Returns false if the file was modified in the meantime, and is
@@ -399,13 +409,13 @@ impl LogRotator<'_> {
     async fn compress(&self, old: &Path) -> Result<bool, CliError> {
         let (compression, [from, to]) =
             self.run_file_op("compress", old, |old| PendingCompression::start(old.0)).await?;
-        let gzip = SupervisedCommand::new(&["gzip", "-c"]).unattended().stdin(from).stdout(to);
+        let gzip = SupervisedCommand::new(&["gzip", "-c"]).detach_from_terminal().stdin(from).stdout(to);
         match self.supervisor.reserve_slot()?.run(gzip).await? {
             0 => {}
             code => {
                 let old = old.display();
                 return Err(CliExitCode::Error
-                    .because(format!("gzip exited with code {code}, so {old} was not compressed")));
+                    .with_message(format!("gzip exited with code {code}, so {old} was not compressed")));
             }
         }
         self.run_file_op("compress", old, |_| compression.finish()).await

@@ -16,7 +16,7 @@ use sequor_jobs::{JobRunHandle, JobRunState, runs};
 
 use super::{
     file_operations::{LogFile, RotateOutcome},
-    period::period_of,
+    period::period_of_run_id,
 };
 
 /// Name of the step that runs the post-rotation command.
@@ -26,11 +26,11 @@ pub(super) const COMMAND_STEP: &str = "command";
 #[derive(Default)]
 pub(super) struct UnfinishedRotations {
     /// The log files that were rotated in earlier periods. The program may use different file names now.
-    pub(super) logs: Vec<PathBuf>,
+    pub(super) rotated_logs: Vec<PathBuf>,
     /// Rotated files for which the post-rotation command has not succeeded yet.
-    pub(super) awaiting_command: Vec<PathBuf>,
+    pub(super) files_awaiting_command: Vec<PathBuf>,
     /// The runs of past periods that did not complete.
-    pub(super) unfinished: Vec<JobRunHandle>,
+    pub(super) unfinished_runs: Vec<JobRunHandle>,
 }
 
 impl UnfinishedRotations {
@@ -51,11 +51,11 @@ impl UnfinishedRotations {
             if run.is_stalled() {
                 let steps = JobRunHandle::new(client, &run.job, &run.id);
                 backlog
-                    .awaiting_command
-                    .extend(files_awaiting_command(&steps, period_of(&run.id), &finish).await?);
-                backlog.unfinished.push(steps);
+                    .files_awaiting_command
+                    .extend(files_awaiting_command(&steps, period_of_run_id(&run.id), &finish).await?);
+                backlog.unfinished_runs.push(steps);
             } else if let JobRunState::Complete { steps, .. } = run.state {
-                backlog.logs.extend(steps.into_iter().filter_map(|step| log_of_step(&step)));
+                backlog.rotated_logs.extend(steps.into_iter().filter_map(|step| log_of_step(&step)));
             }
         }
         Ok(backlog)

@@ -10,7 +10,7 @@ use rustix::time::{
 use sequor_supervisor::TimeSinceBoot;
 use tokio::io::{Interest, unix::AsyncFd};
 
-use super::watchdog_socket::readable;
+use super::watchdog_socket::register_read_interest;
 
 pub(super) fn now() -> TimeSinceBoot {
     TimeSinceBoot::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
@@ -23,7 +23,7 @@ pub(super) struct BootClockTimer(AsyncFd<OwnedFd>);
 impl BootClockTimer {
     pub(super) fn new() -> io::Result<Self> {
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
-        readable(timer).map(Self)
+        register_read_interest(timer).map(Self)
     }
 
     /// Waits until the given time, or forever if it is `None`. Cancel safe.

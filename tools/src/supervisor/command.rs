@@ -30,7 +30,7 @@ use tokio::{
 
 use super::{
     descendant_processes::{self, ProcStat},
-    watchdog::{UNKILLABLE_MESSAGE, cannot_start, pid, self_exe},
+    watchdog::{UNKILLABLE_MESSAGE, pid, self_exe, start_error},
     watchdog_socket::{WatchdogInit, WatchdogLink, WatchdogMessage},
 };
 
@@ -40,7 +40,7 @@ const KILL_ROUND_DELAY: Duration = Duration::from_millis(2);
 /// The pids of this process's watchdogs that have not been reaped yet, and therefore cannot have been reused.
 static WATCHDOGS: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
 
-fn watchdogs() -> MutexGuard<'static, BTreeSet<i32>> {
+fn lock_watchdog_pids() -> MutexGuard<'static, BTreeSet<i32>> {
     WATCHDOGS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -52,8 +52,8 @@ pub(crate) struct SupervisedCommand {
     stdin: StdinSource,
     stdout: Option<Stdio>,
     stderr: Option<Stdio>,
-    is_unattended: bool,
-    leaves_running: bool,
+    is_detached_from_terminal: bool,
+    leaves_descendants_running: bool,
     pub(super) timeout: Option<Duration>,
 }
 
@@ -98,13 +98,13 @@ impl SupervisedCommand {
 
     /// Detaches the command from the terminal, with stdin from `/dev/null`. Ctrl-C does not reach it, and an
     /// interactive prompt fails immediately instead of hanging.
-    pub(crate) fn unattended(self) -> Self {
-        Self { is_unattended: true, stdin: StdinSource::Null, ..self }
+    pub(crate) fn detach_from_terminal(self) -> Self {
+        Self { is_detached_from_terminal: true, stdin: StdinSource::Null, ..self }
     }
 
     /// Sets whether the command counts as finished when its own process exits, even if descendants are still running.
-    pub(crate) fn leave_running(self, leaves_running: bool) -> Self {
-        Self { leaves_running, ..self }
+    pub(crate) fn leave_descendants_running(self, leaves_descendants_running: bool) -> Self {
+        Self { leaves_descendants_running, ..self }
     }
 
     /// Sets the maximum run time.
@@ -121,16 +121,17 @@ impl SupervisedCommand {
         ended: impl FnOnce(Option<WatchdogExitMessage>) + Send + 'static,
     ) -> Result<(WatchdogHandle, OutputPipes), CliError> {
         // A schedule that another program has stored may have no command.
-        let program = self.argv.first().ok_or_else(|| CliExitCode::Error.because("the command is empty"))?;
-        let cannot = cannot_start(program);
-        if self.leaves_running {
+        let program =
+            self.argv.first().ok_or_else(|| CliExitCode::Error.with_message("the command is empty"))?;
+        let cannot = start_error(program);
+        if self.leaves_descendants_running {
             // The daemons of earlier commands have become children of this process. Nothing else reaps them.
-            descendant_processes::reap(|child| !watchdogs().contains(&child.as_raw_pid()));
+            descendant_processes::reap_children(|child| !lock_watchdog_pids().contains(&child.as_raw_pid()));
         }
         let (mut child, link) = self.spawn(lease, context).map_err(cannot)?;
         let outputs = OutputPipes { stdout: child.stdout.take(), stderr: child.stderr.take() };
         let pid = child.id().and_then(pid).expect("the child has not been reaped");
-        watchdogs().insert(pid.as_raw_pid());
+        lock_watchdog_pids().insert(pid.as_raw_pid());
         let handle = WatchdogHandle { pid, link: Arc::new(link) };
         let (following, started) = (handle.clone(), ProcStat::find(pid).map(|seen| seen.start_ticks));
         tokio::spawn(async move { ended(following.wait(child, started).await) });
@@ -150,8 +151,8 @@ impl SupervisedCommand {
         let init = WatchdogInit {
             ttl,
             until,
-            leaves_running: self.leaves_running,
-            has_terminal: !self.is_unattended,
+            leaves_running: self.leaves_descendants_running,
+            has_terminal: !self.is_detached_from_terminal,
         };
         let (link, other_end) = WatchdogLink::open(init, stdin.as_fd())?;
         let mut watchdog = tokio::process::Command::new(self_exe()?);
@@ -159,7 +160,7 @@ impl SupervisedCommand {
         watchdog.envs(context.map(|context| ("SEQUOR_CONTEXT", context))).envs(self.env).stdin(other_end);
         watchdog.stdout(self.stdout.unwrap_or_else(Stdio::inherit));
         watchdog.stderr(self.stderr.unwrap_or_else(Stdio::inherit));
-        if self.is_unattended {
+        if self.is_detached_from_terminal {
             watchdog.process_group(0);
         }
         set_child_subreaper(Some(getpid()))?;
@@ -186,7 +187,7 @@ impl WatchdogHandle {
     }
 
     fn send_signal(&self, signal: Signal) {
-        if watchdogs().contains(&self.pid.as_raw_pid()) {
+        if lock_watchdog_pids().contains(&self.pid.as_raw_pid()) {
             let _best_effort = kill_process(self.pid, signal);
         }
     }
@@ -195,14 +196,14 @@ impl WatchdogHandle {
     /// boot.
     async fn wait(self, mut child: Child, started: Option<u64>) -> Option<WatchdogExitMessage> {
         let mut report = None;
-        while let Some(message) = self.link.next().await {
+        while let Some(message) = self.link.recv().await {
             match message {
-                WatchdogMessage::Log(text) => buffered_stdout::notice("sequor", &text),
+                WatchdogMessage::Log(text) => buffered_stdout::print_notice("sequor", &text),
                 WatchdogMessage::Report(last) => report = Some(last),
             }
         }
         let _status = child.wait().await;
-        watchdogs().remove(&self.pid.as_raw_pid());
+        lock_watchdog_pids().remove(&self.pid.as_raw_pid());
         if let (None, Some(started)) = (report, started) {
             kill_orphans(started).await;
         }
@@ -215,10 +216,10 @@ async fn kill_orphans(started: u64) {
     // Do not kill children that are older than the watchdog: a shell may have started them before it exec'ed this
     // program.
     let is_younger = |child| ProcStat::find(child).is_none_or(|child| child.start_ticks >= started);
-    let is_orphan = |child: Pid| !watchdogs().contains(&child.as_raw_pid()) && is_younger(child);
+    let is_orphan = |child: Pid| !lock_watchdog_pids().contains(&child.as_raw_pid()) && is_younger(child);
     let started_at = Instant::now();
     while started_at.elapsed() < EXIT_AFTER_KILL_TIMEOUT {
-        let killed = descendant_processes::signal(Signal::KILL, is_orphan);
+        let killed = descendant_processes::signal_descendants(Signal::KILL, is_orphan);
         if killed.is_empty() {
             break;
         }
@@ -226,8 +227,8 @@ async fn kill_orphans(started: u64) {
         // Reap the killed processes; their exit status is irrelevant.
         killed.into_iter().for_each(|process| _ = waitpid(Some(process), WaitOptions::NOHANG));
     }
-    if let Some(description) = descendant_processes::describe(is_orphan) {
-        buffered_stdout::notice("sequor", &format!("{UNKILLABLE_MESSAGE}: {description}"));
+    if let Some(description) = descendant_processes::describe_descendants(is_orphan) {
+        buffered_stdout::print_notice("sequor", &format!("{UNKILLABLE_MESSAGE}: {description}"));
     }
 }
 

@@ -62,7 +62,7 @@ fn parse_pids<'a>(words: impl Iterator<Item = &'a str>) -> impl Iterator<Item = 
 
 /// Returns the children of a process from the `children` file of each of its threads. The cost is independent of the
 /// total number of processes, and processes that `/proc` hides are included.
-fn listed_children(parent: Pid) -> Vec<Pid> {
+fn read_child_pids(parent: Pid) -> Vec<Pid> {
     let threads = fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten();
     let lists: String =
         threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();
@@ -78,13 +78,13 @@ fn all_processes() -> Vec<ProcStat> {
 
 /// Visits the children of this process that match `filter`, and all of their descendants. Each process is visited as
 /// soon as it is found, because it may be about to fork and exit.
-fn walk(filter: impl Fn(Pid) -> bool, mut visit: impl FnMut(Pid)) {
+fn visit_descendants(filter: impl Fn(Pid) -> bool, mut visit: impl FnMut(Pid)) {
     // If `/proc` belongs to another PID namespace, its pids refer to different processes here.
     let Some(own) = current_process().map(|own| own.pid).filter(|own| *own == getpid()) else { return };
     let mut unlisted = (!Path::new("/proc/thread-self/children").exists()).then(all_processes);
     let mut children = |parent| match &mut unlisted {
         Some(all) => all.extract_if(.., |it| it.parent == Some(parent)).map(|it| it.pid).collect(),
-        None => listed_children(parent),
+        None => read_child_pids(parent),
     };
     let mut next = children(own);
     next.retain(|child| filter(*child));
@@ -96,9 +96,9 @@ fn walk(filter: impl Fn(Pid) -> bool, mut visit: impl FnMut(Pid)) {
 }
 
 /// Describes the live children that match `filter`, and their descendants. Returns `None` if there are none.
-pub(super) fn describe(filter: impl Fn(Pid) -> bool) -> Option<String> {
+pub(super) fn describe_descendants(filter: impl Fn(Pid) -> bool) -> Option<String> {
     let mut all = Vec::new();
-    walk(filter, |pid| match ProcStat::find(pid) {
+    visit_descendants(filter, |pid| match ProcStat::find(pid) {
         Some(process) => all.extend((!process.is_zombie).then(|| process.to_string())),
         None => all.push(format!("process {pid}")),
     });
@@ -114,16 +114,18 @@ pub(super) fn describe(filter: impl Fn(Pid) -> bool) -> Option<String> {
 /// received it; the others belong to another user.
 ///
 /// A process can fork just before it dies, so a caller that wants to kill all of them must call this repeatedly.
-pub(super) fn signal(signal: Signal, filter: impl Fn(Pid) -> bool) -> Vec<Pid> {
+pub(super) fn signal_descendants(signal: Signal, filter: impl Fn(Pid) -> bool) -> Vec<Pid> {
     let mut reached = Vec::new();
     // Also signal apparent zombies, which can still have running threads.
-    walk(filter, |process| reached.extend(kill_process(process, signal).is_ok().then_some(process)));
+    visit_descendants(filter, |process| {
+        reached.extend(kill_process(process, signal).is_ok().then_some(process));
+    });
     reached
 }
 
 /// Reaps the children that match `filter` and have exited.
-pub(super) fn reap(filter: impl Fn(Pid) -> bool) {
-    walk(filter, |process| _ = waitpid(Some(process), WaitOptions::NOHANG));
+pub(super) fn reap_children(filter: impl Fn(Pid) -> bool) {
+    visit_descendants(filter, |process| _ = waitpid(Some(process), WaitOptions::NOHANG));
 }
 
 #[cfg(test)]
@@ -148,6 +150,6 @@ mod tests {
         let parent = rustix::process::getppid().unwrap();
         assert!(all_processes().iter().any(|it| it.pid == getpid() && it.parent == Some(parent)));
         let is_listed = Path::new("/proc/thread-self/children").exists();
-        assert_eq!(listed_children(parent).contains(&getpid()), is_listed);
+        assert_eq!(read_child_pids(parent).contains(&getpid()), is_listed);
     }
 }

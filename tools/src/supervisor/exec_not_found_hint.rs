@@ -19,8 +19,8 @@ use sequor_cli_common::terminal::sanitize::sanitize_path;
 const FIRST_LINE_MAX: u64 = 256;
 
 /// Describes the missing interpreter or loader of a program. Returns `None` if the program's own file is missing.
-pub(super) fn diagnose(program: &OsStr) -> Option<String> {
-    let file = candidates(program)?.into_iter().find(|file| file.is_file())?;
+pub(super) fn describe_missing_interpreter(program: &OsStr) -> Option<String> {
+    let file = exec_candidate_paths(program)?.into_iter().find(|file| file.is_file())?;
     let mut line = Vec::new();
     BufReader::new(File::open(file).ok()?.take(FIRST_LINE_MAX)).read_until(b'\n', &mut line).ok()?;
     let Some(interpreter) = line.strip_prefix(b"#!") else {
@@ -39,11 +39,11 @@ pub(super) fn diagnose(program: &OsStr) -> Option<String> {
 /// Returns `false` if `exec` certainly finds no executable file for the program.
 pub(crate) fn is_executable(program: &OsStr) -> bool {
     let can_run = |file: &Path| file.is_file() && access(file, Access::EXEC_OK).is_ok();
-    candidates(program).is_none_or(|files| files.iter().any(|file| can_run(file)))
+    exec_candidate_paths(program).is_none_or(|files| files.iter().any(|file| can_run(file)))
 }
 
 /// Returns the files that `exec` tries, in order. Returns `None` if it needs `PATH`, which is not set.
-fn candidates(program: &OsStr) -> Option<Vec<PathBuf>> {
+fn exec_candidate_paths(program: &OsStr) -> Option<Vec<PathBuf>> {
     if program.as_bytes().contains(&b'/') {
         return Some(vec![program.into()]);
     }

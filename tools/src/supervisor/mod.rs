@@ -43,12 +43,12 @@ use std::{
 
 use sequor_cli_common::{
     context_file,
-    exit_codes::{CliError, CliExitCode, cannot},
+    exit_codes::{CliError, CliExitCode, cannot_error},
     global_flags::GlobalArgs,
     signals::{ShutdownSignalListener, SignalListener},
     terminal::{
         buffered_stdout,
-        humanize::{plain_count, time},
+        humanize::{format_elapsed, format_plain_count},
     },
 };
 use sequor_client::{CallError, LeaseValidity};
@@ -72,7 +72,7 @@ pub(crate) use self::{
     options::{CommandArgs, WaitArgs},
     output_forwarder::{OUTPUT_DRAIN_TIMEOUT, OutputForwarder, last_line},
     pseudo_terminal::open_pseudo_terminal,
-    watchdog::{WatchdogArgs, die_with_parent, exec_command, lock_lost, run_watchdog},
+    watchdog::{WatchdogArgs, command_with_death_signal, exec_command, lock_lost_error, run_watchdog},
 };
 
 /// Timeout for releasing a lease.
@@ -97,9 +97,9 @@ struct SupervisorShared {
     lease_validity: LeaseValidity,
     config: SupervisorConfig,
     /// The context file passed to commands, so that nested `sequor` calls use the same cluster.
-    context: Option<PathBuf>,
+    context_path: Option<PathBuf>,
     state: Mutex<SupervisorState>,
-    changed: Notify,
+    state_changed: Notify,
     /// Wakes the callers of [`Supervisor::stopping`].
     stopping: Notify,
 }
@@ -109,7 +109,7 @@ struct SupervisorState {
     core: core::Supervisor,
     slots: BTreeMap<core::ConcurrencySlotId, RunningCommand>,
     rejection: Option<CliError>,
-    should_release: bool,
+    should_release_lease: bool,
     has_exited: bool,
 }
 
@@ -142,16 +142,17 @@ impl Supervisor {
             core,
             slots: BTreeMap::new(),
             rejection: None,
-            should_release: false,
+            should_release_lease: false,
             has_exited: false,
         };
-        let context = context_file::find(global).ok().and_then(|found| std::path::absolute(found).ok());
+        let context_path =
+            context_file::find_context_file(global).ok().and_then(|found| std::path::absolute(found).ok());
         Self(Arc::new(SupervisorShared {
             lease_validity,
             config,
-            context,
+            context_path,
             state: Mutex::new(state),
-            changed: Notify::new(),
+            state_changed: Notify::new(),
             stopping: Notify::new(),
         }))
     }
@@ -173,11 +174,11 @@ impl Supervisor {
         } else {
             &[]
         })?;
-        let alarm = BootClockTimer::new().map_err(cannot("set a timer"))?;
-        let mut driving = pin!(self.drive(interruptions, others, alarm));
+        let alarm = BootClockTimer::new().map_err(cannot_error("set a timer"))?;
+        let mut driving = pin!(self.run_event_loop(interruptions, others, alarm));
         let done = tokio::select! {
             biased;
-            () = &mut driving => return Err(self.failure()),
+            () = &mut driving => return Err(self.stop_error()),
             done = Box::pin(work) => done,
         };
         self.handle(SupervisorEvent::Finished);
@@ -188,11 +189,11 @@ impl Supervisor {
     /// Releases the lease after [`Supervisor::supervise`], so that the next holder can start immediately. Returns false
     /// if the lease was lost; the cluster may then be unreachable, and the caller should not wait for it.
     pub(crate) async fn release_lease<E>(&self, release: impl Future<Output = Result<(), E>>) -> bool {
-        let should_release = self.state().should_release;
+        let should_release = self.state().should_release_lease;
         if should_release && !matches!(timeout(RELEASE_TIMEOUT, release).await, Ok(Ok(()))) {
             let ttl = humantime::format_duration(self.0.lease_validity.ttl());
             let text = format!("could not release the lock: other clients may wait for up to {ttl}");
-            buffered_stdout::notice("sequor", &text);
+            buffered_stdout::print_notice("sequor", &text);
         }
         should_release
     }
@@ -202,7 +203,7 @@ impl Supervisor {
     /// # Errors
     /// Fails if the supervisor is stopping.
     pub(crate) fn reserve_slot(&self) -> Result<CommandSlot, CliError> {
-        self.try_reserve_slot().ok_or_else(|| self.failure())
+        self.try_reserve_slot().ok_or_else(|| self.stop_error())
     }
 
     /// Reserves a slot for a command. Returns `None` if the supervisor is stopping or all slots are in use.
@@ -238,22 +239,22 @@ impl Supervisor {
     }
 
     /// Returns the supervisor's stop reason as an error.
-    pub(crate) fn failure(&self) -> CliError {
+    pub(crate) fn stop_error(&self) -> CliError {
         match self.stop_reason() {
             Some(SupervisorStopReason::Rejected) => {
                 self.state().rejection.clone().expect("the rejection is stored before the event")
             }
             Some(SupervisorStopReason::Signal(signal) | SupervisorStopReason::Forced(signal)) => {
-                signals::failure(signal)
+                signals::stopped_by_signal_error(signal)
             }
-            Some(SupervisorStopReason::Lost) => lock_lost(),
+            Some(SupervisorStopReason::Lost) => lock_lost_error(),
             // Without a stop reason, the cause must be SIGQUIT: it is the only signal that stops a command before it
             // starts but leaves the supervisor running.
-            None => signals::failure(UnixSignal::Quit),
+            None => signals::stopped_by_signal_error(UnixSignal::Quit),
         }
     }
 
-    async fn drive(
+    async fn run_event_loop(
         &self,
         interruptions: &mut ShutdownSignalListener,
         mut others: SignalListener,
@@ -270,7 +271,7 @@ impl Supervisor {
                 interruption = interruptions.0.next() => interruption,
                 other = others.next() => other,
                 () = lease_validity.changed() => continue,
-                () = self.0.changed.notified() => continue,
+                () = self.0.state_changed.notified() => continue,
                 () = alarm.sleep_until(next) => continue,
             };
             self.handle(SupervisorEvent::Signal(
@@ -290,7 +291,7 @@ impl Supervisor {
 
     /// Like [`Supervisor::step`], but also wakes the driver, because the next tick may have moved.
     fn step_and_wake<T>(&self, update: impl FnOnce(&mut SupervisorState, Duration) -> T) -> T {
-        self.0.changed.notify_one();
+        self.0.state_changed.notify_one();
         self.step(update)
     }
 
@@ -326,8 +327,10 @@ impl Supervisor {
                 // The caller may have dropped the slot.
                 let _receiver_dropped = state.slots.remove(&slot_id).map(|slot| slot.outcome_tx.send(ending));
             }
-            SupervisorAction::Warn(warning) => buffered_stdout::notice("sequor", &describe_notice(warning)),
-            SupervisorAction::ReleaseLease => state.should_release = true,
+            SupervisorAction::Warn(warning) => {
+                buffered_stdout::print_notice("sequor", &describe_notice(warning));
+            }
+            SupervisorAction::ReleaseLease => state.should_release_lease = true,
             SupervisorAction::Exit => state.has_exited = true,
         }
     }
@@ -338,22 +341,25 @@ fn describe_notice(warning: SupervisorWarning) -> String {
         SupervisorWarning::Full(slot_count) => format!(
             "runs are waiting, but this worker is already running {}, the limit of --max-commands. `sequor cron \
              list` shows them, and `sequor cron cancel` stops one that hangs",
-            plain_count(slot_count as u64, "command")
+            format_plain_count(slot_count as u64, "command")
         ),
         SupervisorWarning::GracePeriod(Duration::ZERO) => {
             format!(
                 "stopping the command, and waiting up to {} for it to exit. Another signal kills it",
-                time(KILL_TIMEOUT)
+                format_elapsed(KILL_TIMEOUT)
             )
         }
         SupervisorWarning::WatchdogKilled => {
             "the watchdog of a command exited unexpectedly, so the command was killed".to_owned()
         }
         SupervisorWarning::GracePeriod(grace) => {
-            format!("accepting no new work, and waiting up to {} for running commands", time(grace))
+            format!("accepting no new work, and waiting up to {} for running commands", format_elapsed(grace))
         }
         SupervisorWarning::UnrecordedOutcomes(count) => {
-            format!("exiting without having recorded the outcome of {}", plain_count(count as u64, "command"))
+            format!(
+                "exiting without having recorded the outcome of {}",
+                format_plain_count(count as u64, "command")
+            )
         }
     }
 }
@@ -376,9 +382,9 @@ impl CommandSlot {
         let (id, supervisor, shared) = (self.id, self.supervisor.clone(), &self.supervisor.0);
         let ended = move |report| supervisor.handle(SupervisorEvent::WatchdogExited(id, report));
         let started = self.supervisor.step_and_wake(|state, now| {
-            let Some(until) = state.core.start(now, id, command.timeout) else { return Ok(None) };
+            let Some(until) = state.core.start_command(now, id, command.timeout) else { return Ok(None) };
             let started =
-                command.start((shared.lease_validity.ttl(), until), shared.context.as_deref(), ended);
+                command.start((shared.lease_validity.ttl(), until), shared.context_path.as_deref(), ended);
             let (watchdog, outputs) = started
                 .inspect_err(|_| state.core.handle(now, SupervisorEvent::WatchdogExited(id, SPAWN_FAILED)))?;
             let (ending, ended) = oneshot::channel();
@@ -386,7 +392,7 @@ impl CommandSlot {
             self.outcome_rx = Some(ended);
             Ok::<_, CliError>(Some(outputs))
         });
-        started?.ok_or_else(|| self.supervisor.failure())
+        started?.ok_or_else(|| self.supervisor.stop_error())
     }
 
     /// Waits until the command and all of its descendants have exited. Cancel safe.
@@ -402,8 +408,8 @@ impl CommandSlot {
             CommandOutcome::Code(code) => Ok(CommandExit::Code(code)),
             CommandOutcome::TimedOut => Ok(CommandExit::TimedOut),
             CommandOutcome::Cancelled => Ok(CommandExit::Cancelled),
-            CommandOutcome::Lost => Err(lock_lost()),
-            CommandOutcome::Stopped => Err(self.supervisor.failure()),
+            CommandOutcome::Lost => Err(lock_lost_error()),
+            CommandOutcome::Stopped => Err(self.supervisor.stop_error()),
         }
     }
 
@@ -416,8 +422,9 @@ impl CommandSlot {
         self.start(command)?;
         match self.wait().await? {
             CommandExit::Code(code) => Ok(code),
-            CommandExit::TimedOut | CommandExit::Cancelled => Err(CliExitCode::Precondition
-                .because(format!("the command was stopped: it timed out after {}", time(timeout)))),
+            CommandExit::TimedOut | CommandExit::Cancelled => Err(CliExitCode::Precondition.with_message(
+                format!("the command was stopped: it timed out after {}", format_elapsed(timeout)),
+            )),
         }
     }
 

@@ -2,20 +2,20 @@
 
 use std::{ffi::OsStr, time::Duration};
 
-use sequor_cli_common::{exit_codes::CliError, global_flags::duration};
+use sequor_cli_common::{exit_codes::CliError, global_flags::parse_duration};
 use sequor_client::LockError;
 use tokio::time::timeout;
 
 use super::SupervisedCommand;
 
-/// The shortest time that [`WaitArgs::limit`] allows, so that a request which does not wait can complete.
+/// The shortest time that [`WaitArgs::with_timeout`] allows, so that a request which does not wait can complete.
 const REQUEST_ALLOWANCE: Duration = Duration::from_secs(2);
 
 // When a command counts as finished.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct CommandArgs {
     /// Stop the command after this long, such as 10min: SIGTERM, and SIGKILL 10 s later.
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub(crate) timeout: Option<Duration>,
 
     /// Count the command as finished when its own process exits, without waiting for its child processes. Use it for
@@ -27,7 +27,7 @@ pub(crate) struct CommandArgs {
 impl CommandArgs {
     /// Creates a command with these options.
     pub(crate) fn command(self, argv: &[impl AsRef<OsStr>]) -> SupervisedCommand {
-        SupervisedCommand::new(argv).with_timeout(self.timeout).leave_running(self.leave_running)
+        SupervisedCommand::new(argv).with_timeout(self.timeout).leave_descendants_running(self.leave_running)
     }
 }
 
@@ -35,7 +35,7 @@ impl CommandArgs {
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct WaitArgs {
     /// Maximum time to wait until the command can start, such as 30s or 5min. Default: no limit.
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     wait: Option<Duration>,
 
     /// Fail instead of waiting until the command can start.
@@ -45,16 +45,16 @@ pub(crate) struct WaitArgs {
 
 impl WaitArgs {
     /// Returns the maximum time to wait, if there is one.
-    pub(crate) fn time(self) -> Option<Duration> {
+    pub(crate) fn max_wait(self) -> Option<Duration> {
         self.no_wait.then_some(Duration::ZERO).or(self.wait)
     }
 
     /// Limits a wait that has no timeout of its own.
-    pub(crate) async fn limit<T>(
+    pub(crate) async fn with_timeout<T>(
         self,
         wait: impl Future<Output = Result<T, CliError>>,
     ) -> Result<T, CliError> {
-        let limit = self.time().map_or(Duration::MAX, |time| time.max(REQUEST_ALLOWANCE));
+        let limit = self.max_wait().map_or(Duration::MAX, |time| time.max(REQUEST_ALLOWANCE));
         timeout(limit, Box::pin(wait)).await.unwrap_or_else(|_| Err(LockError::TimedOut.into()))
     }
 }

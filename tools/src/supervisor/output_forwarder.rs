@@ -26,31 +26,31 @@ const LINE_BYTES: usize = 300;
 #[derive(Debug)]
 pub(crate) struct OutputForwarder {
     /// The tails of stderr and stdout, in that order.
-    tails: [Arc<Mutex<Vec<u8>>>; 2],
-    forwarding: Vec<JoinHandle<()>>,
+    output_tails: [Arc<Mutex<Vec<u8>>>; 2],
+    forwarding_tasks: Vec<JoinHandle<()>>,
 }
 
 impl OutputForwarder {
     /// Starts forwarding the streams that are piped.
     pub(crate) fn start(outputs: OutputPipes) -> Self {
-        let tails = <[Arc<Mutex<Vec<u8>>>; 2]>::default();
-        let [end_of_stderr, end_of_stdout] = tails.clone();
+        let output_tails = <[Arc<Mutex<Vec<u8>>>; 2]>::default();
+        let [end_of_stderr, end_of_stdout] = output_tails.clone();
         let of_stderr = outputs.stderr.map(|from| tokio::spawn(forward(from, StdStream::Err, end_of_stderr)));
         let of_stdout = outputs.stdout.map(|from| tokio::spawn(forward(from, StdStream::Out, end_of_stdout)));
-        Self { tails, forwarding: of_stderr.into_iter().chain(of_stdout).collect() }
+        Self { output_tails, forwarding_tasks: of_stderr.into_iter().chain(of_stdout).collect() }
     }
 
     /// Returns the last line of a command that has exited, preferring stderr. Empty if it printed nothing.
     pub(crate) async fn last_line(self) -> String {
         let all = async {
-            for forwarding in self.forwarding {
+            for forwarding in self.forwarding_tasks {
                 let _joined = forwarding.await;
             }
         };
         // Wait briefly for any output that is still in the pipe.
         let _drained = timeout(OUTPUT_DRAIN_TIMEOUT, all).await;
         let last = |end: &Arc<Mutex<Vec<u8>>>| last_line(&end.lock().unwrap_or_else(PoisonError::into_inner));
-        self.tails.iter().map(last).find(|line| !line.is_empty()).unwrap_or_default()
+        self.output_tails.iter().map(last).find(|line| !line.is_empty()).unwrap_or_default()
     }
 }
 
@@ -63,7 +63,7 @@ async fn forward(mut from: impl AsyncRead + AsFd + Unpin, to: StdStream, end: Ar
             let excess = end.len().saturating_sub(TAIL_BYTES);
             end.drain(..excess);
         }
-        to.forward(&buffer[..count], from.as_fd()).await;
+        to.forward_child_output(&buffer[..count], from.as_fd()).await;
     }
 }
 

@@ -30,7 +30,7 @@ pub(super) fn from_raw(signal: Raw) -> UnixSignal {
 }
 
 /// Returns the failure of a program that this signal stopped.
-pub(super) fn failure(signal: UnixSignal) -> CliError {
+pub(super) fn stopped_by_signal_error(signal: UnixSignal) -> CliError {
     match signal {
         UnixSignal::HangUp => ShutdownSignal::HungUp.into(),
         UnixSignal::Interrupt => ShutdownSignal::Interrupted.into(),

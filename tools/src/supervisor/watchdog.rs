@@ -65,12 +65,12 @@ pub(crate) struct WatchdogArgs {
 }
 
 /// Returns the error for a command that was stopped because its lock was lost.
-pub(crate) fn lock_lost() -> CliError {
+pub(crate) fn lock_lost_error() -> CliError {
     CliExitCode::Precondition
-        .because("the lock was lost, and another client may hold it. The command was stopped")
+        .with_message("the lock was lost, and another client may hold it. The command was stopped")
 }
 
-pub(super) fn cannot_start(program: &OsStr) -> impl Fn(io::Error) -> CliError + use<> {
+pub(super) fn start_error(program: &OsStr) -> impl Fn(io::Error) -> CliError + use<> {
     let text = format!("cannot start {}", program.display());
     move |error| CliError::from(error).context(&text)
 }
@@ -87,7 +87,7 @@ pub(super) fn pid(id: u32) -> Option<Pid> {
 
 /// Returns a command that the kernel kills when this process dies. Without a watchdog, that is sufficient only for a
 /// sequor program that starts no children and holds no lock.
-pub(crate) fn die_with_parent(argv: &[OsString], has_terminal: bool) -> io::Result<Command> {
+pub(crate) fn command_with_death_signal(argv: &[OsString], has_terminal: bool) -> io::Result<Command> {
     let mut command = Command::new(self_exe()?);
     command.args(["watchdog", "--exec", &getpid().to_string()]);
     command.args((!has_terminal).then_some("--no-terminal")).arg("--").args(argv);
@@ -98,7 +98,7 @@ pub(crate) fn die_with_parent(argv: &[OsString], has_terminal: bool) -> io::Resu
 fn set_death_signal(args: &WatchdogArgs, signal: Signal) -> Result<(), CliError> {
     let bound = set_parent_process_death_signal(Some(signal));
     if bound.is_err() || getppid() != pid(args.parent) {
-        return Err(lock_lost());
+        return Err(lock_lost_error());
     }
     Ok(())
 }
@@ -107,20 +107,20 @@ pub(crate) fn exec_command(args: &WatchdogArgs) -> Result<(), CliError> {
     let (program, rest) = args.command.split_first().expect("clap requires a command");
     set_death_signal(args, Signal::KILL)?;
     if args.no_terminal {
-        setsid().map_err(io::Error::from).map_err(cannot_start(program))?;
+        setsid().map_err(io::Error::from).map_err(start_error(program))?;
     }
     let mut source = Command::new(program).args(rest).exec();
     let is_absent = source.kind() == io::ErrorKind::NotFound;
-    if is_absent && let Some(needed) = exec_not_found_hint::diagnose(program) {
+    if is_absent && let Some(needed) = exec_not_found_hint::describe_missing_interpreter(program) {
         source = io::Error::new(source.kind(), needed);
     }
     // Use the shell's exit codes, so that the caller does not mistake a failure to start for a result of the command.
-    let _reported = cannot_start(program)(source).report("sequor");
+    let _reported = start_error(program)(source).print_to_stderr("sequor");
     Err(CliError::Code(if is_absent { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE }))
 }
 
 pub(crate) async fn run_watchdog(args: &WatchdogArgs) -> Result<(), CliError> {
-    let cannot = cannot_start(&args.command[0]);
+    let cannot = start_error(&args.command[0]);
     let _ignored_signals = (ShutdownSignalListener::listen()?, SignalListener::new(signals::EXTRA_SIGNALS)?);
     set_death_signal(args, Signal::CONT)?;
     // Set the name that `top` shows, so that `pkill -9 sequor` does not match the watchdog.
@@ -135,13 +135,13 @@ pub(crate) async fn run_watchdog(args: &WatchdogArgs) -> Result<(), CliError> {
         argv: &args.command,
         has_terminal: init.has_terminal,
         stdin: Some(stdin),
-        command: None,
+        command_pid: None,
         is_orphaned: false,
     };
     while driver.run_iteration().is_none() {
         tokio::select! {
             _ = children.recv() => {}
-            message = driver.link.next(), if !driver.is_orphaned => driver.handle_message(message),
+            message = driver.link.recv(), if !driver.is_orphaned => driver.handle_message(message),
             () = timer.sleep_until(Some(driver.core.next_tick().min(now() + POLL_INTERVAL_MAX))) => {}
         }
     }
@@ -156,7 +156,7 @@ struct WatchdogDriver<'a> {
     /// The command's stdin. `None` once the command has been started.
     stdin: Option<OwnedFd>,
     /// The command's pid, until it is reaped.
-    command: Option<Pid>,
+    command_pid: Option<Pid>,
     is_orphaned: bool,
 }
 
@@ -164,7 +164,7 @@ impl WatchdogDriver<'_> {
     fn handle_message(&mut self, message: Option<SupervisorMessage>) {
         // A command that creates its own process group, such as `timeout`, does not receive signals from the terminal.
         let has_left_foreground =
-            || self.command.and_then(ProcStat::find).is_some_and(|command| !command.is_in_foreground);
+            || self.command_pid.and_then(ProcStat::find).is_some_and(|command| !command.is_in_foreground);
         let message = message.map(|message| match message {
             SupervisorMessage::Signal { signal, is_delivered: true } => {
                 SupervisorMessage::Signal { signal, is_delivered: !has_left_foreground() }
@@ -179,7 +179,7 @@ impl WatchdogDriver<'_> {
     /// has been sent, and `None` until then.
     fn run_iteration(&mut self) -> Option<WatchdogExitMessage> {
         // Reap first: a command that exited before a message arrived counts as having exited on its own.
-        self.reap();
+        self.reap_children();
         while !self.is_orphaned
             && let Ok(message) = self.link.try_recv()
         {
@@ -188,7 +188,7 @@ impl WatchdogDriver<'_> {
         self.core.tick(now());
         while let Some(action) = self.core.poll_action() {
             match action {
-                WatchdogAction::Start => self.start(),
+                WatchdogAction::Start => self.start_command(),
                 WatchdogAction::Signal(signal) => self.signal_command(signals::to_raw(signal)),
                 WatchdogAction::TerminateAll => self.signal_all(Signal::TERM),
                 WatchdogAction::ContinueAll => self.signal_all(Signal::CONT),
@@ -203,11 +203,11 @@ impl WatchdogDriver<'_> {
         None
     }
 
-    fn reap(&mut self) {
+    fn reap_children(&mut self) {
         while self.stdin.is_none() {
             match wait(WaitOptions::NOHANG) {
-                Ok(Some((process, status))) if Some(process) == self.command => {
-                    self.command = None;
+                Ok(Some((process, status))) if Some(process) == self.command_pid => {
+                    self.command_pid = None;
                     self.core.handle(now(), WatchdogEvent::CommandExited(shell_exit_code(status)));
                 }
                 Ok(Some(_)) => {}
@@ -217,14 +217,14 @@ impl WatchdogDriver<'_> {
         }
     }
 
-    fn start(&mut self) {
+    fn start_command(&mut self) {
         let stdin = self.stdin.take().expect("the command is started only once");
-        let started = die_with_parent(self.argv, self.has_terminal)
+        let started = command_with_death_signal(self.argv, self.has_terminal)
             .and_then(|mut command| command.stdin(stdin).spawn());
         match started {
-            Ok(command) => self.command = pid(command.id()),
+            Ok(command) => self.command_pid = pid(command.id()),
             Err(error) => {
-                let _reported = cannot_start(&self.argv[0])(error).report("sequor");
+                let _reported = start_error(&self.argv[0])(error).print_to_stderr("sequor");
                 self.core.handle(now(), WatchdogEvent::CommandExited(EXIT_NOT_EXECUTABLE));
                 self.core.handle(now(), WatchdogEvent::AllExited);
             }
@@ -236,17 +236,17 @@ impl WatchdogDriver<'_> {
 
     fn signal_command(&self, signal: Signal) {
         // The pid stays valid until the process is reaped.
-        let _permission_denied = self.command.map(|command| kill_process(command, signal));
+        let _permission_denied = self.command_pid.map(|command| kill_process(command, signal));
     }
 
     fn signal_all(&self, signal: Signal) {
         // Signal the command first, because finding its descendants takes time.
         self.signal_command(signal);
-        descendant_processes::signal(signal, |_| true);
+        descendant_processes::signal_descendants(signal, |_| true);
     }
 
     fn log_warning(&self, warning: WatchdogWarning) {
-        let Some(named) = descendant_processes::describe(|_| true) else { return };
+        let Some(named) = descendant_processes::describe_descendants(|_| true) else { return };
         let text = match warning {
             WatchdogWarning::DescendantsRunning => format!(
                 "waiting for processes that the command started: {named}. If they are daemons, use --leave-running"
@@ -254,7 +254,7 @@ impl WatchdogDriver<'_> {
             WatchdogWarning::SurvivedKill => format!("{UNKILLABLE_MESSAGE}: {named}"),
         };
         if !self.link.send(&WatchdogMessage::Log(text.clone())) {
-            buffered_stdout::notice("sequor", &text);
+            buffered_stdout::print_notice("sequor", &text);
         }
     }
 }

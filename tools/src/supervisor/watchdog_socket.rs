@@ -56,7 +56,7 @@ impl WatchdogLink {
         let mut rights = SendAncillaryBuffer::new(&mut space);
         rights.push(SendAncillaryMessage::ScmRights(&stdin));
         sendmsg(&own, &[IoSlice::new(&serde_json::to_vec(&init)?)], &mut rights, SendFlags::DONTWAIT)?;
-        Ok((Self(readable(own)?), other))
+        Ok((Self(register_read_interest(own)?), other))
     }
 
     /// Opens the watchdog's end. Also returns the first message, and the descriptor for the command's stdin.
@@ -71,7 +71,7 @@ impl WatchdogLink {
             _ => None,
         };
         let (init, stdin) = (serde_json::from_slice(&packet[..count])?, stdin.ok_or(Errno::BADF)?);
-        Ok((Self(readable(socket)?), init, stdin))
+        Ok((Self(register_read_interest(socket)?), init, stdin))
     }
 
     /// Sends a message. Returns false if the peer has exited, or has left several hundred messages unread.
@@ -97,7 +97,7 @@ impl WatchdogLink {
     }
 
     /// Waits for the next message. Returns `None` if the peer has exited. Cancel safe.
-    pub(super) async fn next<T: DeserializeOwned>(&self) -> Option<T> {
+    pub(super) async fn recv<T: DeserializeOwned>(&self) -> Option<T> {
         self.0.async_io(Interest::READABLE, |_| self.try_recv()).await.ok().flatten()
     }
 }
@@ -107,6 +107,6 @@ impl WatchdogLink {
     deprecated,
     reason = "the replacement is unsafe because a descriptor may be closed elsewhere; this one is owned"
 )]
-pub(super) fn readable(file: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+pub(super) fn register_read_interest(file: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(file, Interest::READABLE)
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use sequor_cli_common::{
-    cluster_status::with_round_trips,
+    cluster_status::extend_by_round_trips,
     exit_codes::{CliError, CliExitCode},
-    terminal::sanitize::excerpt,
+    terminal::sanitize::printable_excerpt,
 };
 use sequor_client::{
     Client, TailRecord,
@@ -30,27 +30,27 @@ pub(super) struct LogActivity {
     /// The first producers by name.
     pub(super) producers: Vec<ProducerInfo>,
     /// Why producers are missing from the list, if any are.
-    pub(super) producers_note: Option<String>,
+    pub(super) missing_producers_reason: Option<String>,
     /// The newest records, oldest first.
-    pub(super) records: Vec<TailRecord>,
+    pub(super) newest_records: Vec<TailRecord>,
     /// Why the records could not be read.
-    pub(super) records_note: Option<String>,
+    pub(super) records_error: Option<String>,
 }
 
 impl LogActivity {
     /// Reads the producers and the topics, which need the same ACL rule.
-    pub(super) async fn read_lists(&mut self, client: &Client) {
+    pub(super) async fn read_producers_and_topics(&mut self, client: &Client) {
         let read = async {
             let topics = client.call(ListTopicsRequest { from: String::new(), limit: ROWS_MAX }).await?;
             (self.topics, self.has_more_topics) = (topics.topics, topics.next.is_some());
-            let page = client.producers(String::new(), ROWS_MAX).await?;
+            let page = client.producers().list(String::new(), ROWS_MAX).await?;
             self.producers = page.producers;
             Ok(match page.next {
                 Some(_) => Some("`sequor producer list` shows more producers".to_owned()),
                 None => self.producers.is_empty().then(|| "no producers".to_owned()),
             })
         };
-        self.producers_note = note_of(client, read, "producers", "read state").await;
+        self.missing_producers_reason = read_with_error_note(client, read, "producers", "read state").await;
     }
 
     /// Reads the records that were appended since the last call, up to the limit.
@@ -58,7 +58,8 @@ impl LogActivity {
         let read = async {
             let log = client.end().await?;
             let first = Offset(log.end.0.saturating_sub(RECORDS_MAX)).max(log.first);
-            let mut records: Vec<_> = self.records.iter().filter(|it| it.offset >= first).cloned().collect();
+            let mut records: Vec<_> =
+                self.newest_records.iter().filter(|it| it.offset >= first).cloned().collect();
             let from = records.last().map_or(first, |newest| newest.offset.plus(1));
             if from < log.end {
                 let mut tail = client.tail(from).await?;
@@ -66,26 +67,26 @@ impl LogActivity {
                     records.push(record);
                 }
             }
-            self.records = records;
+            self.newest_records = records;
             Ok(None)
         };
-        self.records_note = note_of(client, read, "records", "read log").await;
+        self.records_error = read_with_error_note(client, read, "records", "read log").await;
     }
 }
 
 /// Runs a read with a timeout. Returns its note, or describes its failure. `rule` is the ACL rule that the read needs.
-async fn note_of(
+async fn read_with_error_note(
     client: &Client,
     read: impl Future<Output = Result<Option<String>, CliError>>,
     noun: &str,
     rule: &str,
 ) -> Option<String> {
-    match timeout(with_round_trips(client, READ_TIMEOUT), read).await {
+    match timeout(extend_by_round_trips(client, READ_TIMEOUT), read).await {
         Ok(Ok(note)) => note,
         Ok(Err(CliError::Message { exit: CliExitCode::NotAllowed, .. })) => {
             Some(format!("{noun}: requires the ACL rule `{rule}`"))
         }
-        Ok(Err(failure)) => Some(format!("{noun}: {}", excerpt(failure.to_string().as_bytes()))),
+        Ok(Err(failure)) => Some(format!("{noun}: {}", printable_excerpt(failure.to_string().as_bytes()))),
         Err(_timed_out) => Some(format!("{noun}: the cluster does not respond")),
     }
 }

@@ -22,7 +22,7 @@ use std::{
 use sequor_cli_common::{
     cluster_monitor::{ClusterOverview, OverviewPoller},
     connection,
-    exit_codes::{CliError, cannot},
+    exit_codes::{CliError, cannot_error},
     global_flags::{GlobalArgs, OutputFormat},
     signals::ShutdownSignalListener,
     terminal::buffered_stdout,
@@ -68,7 +68,8 @@ pub(crate) async fn run(args: TopArgs, global: &GlobalArgs) -> Result<(), CliErr
         }
         format => {
             let mut activity = LogActivity::default();
-            let (overview, ()) = tokio::join!(poller.poll_with_rates(), activity.read_lists(&client));
+            let (overview, ()) =
+                tokio::join!(poller.poll_with_rates(), activity.read_producers_and_topics(&client));
             print(overview, &activity, format.unwrap_or(OutputFormat::Table))
         }
     };
@@ -80,9 +81,9 @@ fn print(overview: ClusterOverview, activity: &LogActivity, format: OutputFormat
     buffered_stdout::print(&match format {
         OutputFormat::Json => serde_json::to_string(&overview).expect("all map keys are strings") + "\n",
         OutputFormat::Table => {
-            let tables = TopTable::all(&overview, activity, SortOrder::Name, usize::MAX);
-            let tables: Vec<_> = tables.iter().map(TopTable::text).collect();
-            format!("{}\n\n{}", tables::headline(&overview).1, tables.join("\n"))
+            let tables = TopTable::build_all(&overview, activity, SortOrder::Name, usize::MAX);
+            let tables: Vec<_> = tables.iter().map(TopTable::render_text).collect();
+            format!("{}\n\n{}", tables::health_headline(&overview).1, tables.join("\n"))
         }
     })?;
     overview.failure.map_or(Ok(()), Err)
@@ -103,22 +104,22 @@ async fn run_interactive(client: &Client, mut poller: OverviewPoller) -> Result<
     let reading = async {
         let mut activity = LogActivity::default();
         loop {
-            activity.read_lists(client).await;
+            activity.read_producers_and_topics(client).await;
             activity.read_records(client).await;
             activity_tx.send_replace(activity.clone());
             sleep(ACTIVITY_INTERVAL).await;
         }
     };
-    let (mut terminal, mut view) = (Terminal::enter()?, DashboardState::default());
+    let (mut terminal, mut view) = (Terminal::enter_full_screen()?, DashboardState::default());
     let drawing = async {
         loop {
             let mut screen = terminal.blank_frame();
             view.draw(&overview_rx.borrow_and_update(), &activity_rx.borrow_and_update(), &mut screen);
-            terminal.show(screen).await?;
+            terminal.draw_frame(screen).await?;
             tokio::select! {
                 _ = overview_rx.changed() => {}
                 _ = activity_rx.changed() => {}
-                input = terminal.next_event() => match input.map_err(cannot("read from the terminal"))? {
+                input = terminal.next_event() => match input.map_err(cannot_error("read from the terminal"))? {
                     TerminalEvent::Resized => {}
                     TerminalEvent::Key(KeyAction::Suspend) => terminal.suspend().await?,
                     TerminalEvent::Key(key) if view.handle_key(key, &overview_rx.borrow(), &activity_rx.borrow()) => {}
@@ -129,7 +130,7 @@ async fn run_interactive(client: &Client, mut poller: OverviewPoller) -> Result<
     };
     tokio::select! {
         done = drawing => done,
-        signal = stop.next() => Err(signal.as_code()),
+        signal = stop.next() => Err(signal.to_silent_exit()),
         never = polling => never,
         never = reading => never,
     }

@@ -20,7 +20,7 @@ use sequor_cli_common::{
 
 use super::{
     log_activity::LogActivity,
-    tables::{SortOrder, TopRow, TopTable, headline},
+    tables::{SortOrder, TopRow, TopTable, health_headline},
     terminal::KeyAction,
 };
 use crate::records::record_table::RecordTable;
@@ -62,11 +62,11 @@ const RECORDS_SCREEN_LINES_MIN: usize = 30;
 pub(super) struct DashboardState {
     order: SortOrder,
     /// The key of the selected row, so that the selection follows the row when the order changes.
-    selected: Option<String>,
+    selected_row_key: Option<String>,
     shows_details: bool,
     shows_help: bool,
     /// The recent values of each row's metric, by row key.
-    charts: BTreeMap<String, VecDeque<f64>>,
+    chart_samples: BTreeMap<String, VecDeque<f64>>,
     last_sample_ms: i64,
 }
 
@@ -85,7 +85,7 @@ impl DashboardState {
         if std::mem::take(&mut self.shows_help) {
             return true;
         }
-        let top_tables = TopTable::all(overview, activity, self.order, usize::MAX);
+        let top_tables = TopTable::build_all(overview, activity, self.order, usize::MAX);
         let rows: Vec<_> = top_tables
             .iter()
             .enumerate()
@@ -104,7 +104,7 @@ impl DashboardState {
             }
             _ => now,
         };
-        self.selected = next.and_then(|next| rows.get(next)).map(|(_, row)| row.key.clone());
+        self.selected_row_key = next.and_then(|next| rows.get(next)).map(|(_, row)| row.key.clone());
         match key {
             KeyAction::Sort => {
                 self.order = if self.order == SortOrder::Name { SortOrder::Urgency } else { SortOrder::Name }
@@ -118,15 +118,16 @@ impl DashboardState {
     }
 
     fn is_selected(&self, row: &TopRow) -> bool {
-        self.selected.as_ref() == Some(&row.key)
+        self.selected_row_key.as_ref() == Some(&row.key)
     }
 
     pub(super) fn draw(&mut self, overview: &ClusterOverview, activity: &LogActivity, screen: &mut Buffer) {
         let (width, height) = (usize::from(screen.area.width), usize::from(screen.area.height));
-        let top_tables = TopTable::all(overview, activity, self.order, width);
+        let top_tables = TopTable::build_all(overview, activity, self.order, width);
         self.record_samples(&top_tables, overview.at_ms);
-        let (tone, text) = headline(overview);
-        let mut lines = fill_lines("", text.split_inclusive(';').map(str::trim), width, style(tone).bold());
+        let (tone, text) = health_headline(overview);
+        let mut lines =
+            wrap_parts("", text.split_inclusive(';').map(str::trim), width, to_terminal_style(tone).bold());
         let available_lines = height.saturating_sub(lines.len() + 1);
         let detail_row = top_tables
             .iter()
@@ -134,9 +135,9 @@ impl DashboardState {
             .find(|row| self.shows_details && self.is_selected(row));
         self.shows_details = detail_row.is_some();
         lines.extend(match detail_row {
-            _ if self.shows_help => help(),
-            Some(row) => self.details(row, width),
-            None => self.main_view(&top_tables, overview, activity, (width, available_lines)),
+            _ if self.shows_help => render_help(),
+            Some(row) => self.render_details(row, width),
+            None => self.render_main_view(&top_tables, overview, activity, (width, available_lines)),
         });
         let text_height = u16::try_from(lines.len()).unwrap_or(u16::MAX);
         lines.resize(height.saturating_sub(1), Line::default());
@@ -159,45 +160,53 @@ impl DashboardState {
         if std::mem::replace(&mut self.last_sample_ms, at_ms) == at_ms {
             return;
         }
-        let mut old = std::mem::take(&mut self.charts);
+        let mut old = std::mem::take(&mut self.chart_samples);
         for row in top_tables.iter().flat_map(|table| &table.rows) {
-            let Some((_, value)) = row.chart else { continue };
+            let Some((_, value)) = row.charted_metric else { continue };
             let mut points = old.remove(&row.key).unwrap_or_default();
             points.push_back(value);
             points.drain(..points.len().saturating_sub(CHART_POINTS_MAX));
-            self.charts.insert(row.key.clone(), points);
+            self.chart_samples.insert(row.key.clone(), points);
         }
     }
 
     /// Lays out the tables, the newest records and the newest events in `available_lines` lines.
-    fn main_view(
+    fn render_main_view(
         &self,
         top_tables: &[TopTable],
         overview: &ClusterOverview,
         activity: &LogActivity,
         (width, available_lines): (usize, usize),
     ) -> Vec<Line<'static>> {
-        let events = events(overview, width);
+        let events = render_events(overview, width);
         // The events start with a blank line.
         let event_lines_min = 1 + events.len().min(EVENTS_MIN);
         let record_lines_min = if available_lines >= RECORDS_SCREEN_LINES_MIN { RECORD_LINES_MIN } else { 0 };
-        let mut lines = self.tables(
+        let mut lines = self.render_tables(
             top_tables,
             width,
             available_lines.saturating_sub(event_lines_min + record_lines_min),
         );
         let left = available_lines.saturating_sub(lines.len());
         let event_lines = (1 + events.len()).min(left / 3).max(event_lines_min);
-        lines.extend(records(activity, left.saturating_sub(event_lines)));
+        lines.extend(render_records(activity, left.saturating_sub(event_lines)));
         lines.push(Line::default());
         lines.extend(events);
         lines
     }
 
     /// Lays out all tables in `available_lines` lines.
-    fn tables(&self, top_tables: &[TopTable], width: usize, available_lines: usize) -> Vec<Line<'static>> {
+    fn render_tables(
+        &self,
+        top_tables: &[TopTable],
+        width: usize,
+        available_lines: usize,
+    ) -> Vec<Line<'static>> {
         let note = |table: &TopTable| {
-            table.note.as_ref().map_or_else(Vec::new, |note| wrap("", note, width, Style::new().dim()))
+            table
+                .footer_note
+                .as_ref()
+                .map_or_else(Vec::new, |note| wrap_text("", note, width, Style::new().dim()))
         };
         // Lines that a table needs besides its rows: a blank line, the header and the note.
         let frame = |table: &TopTable| 1 + usize::from(!table.rows.is_empty()) + note(table).len();
@@ -218,9 +227,12 @@ impl DashboardState {
                 lines.push(Line::styled(table.header.clone(), Style::new().bold()));
             }
             lines.extend(table.rows.iter().skip(first).take(share).map(|row| {
-                let style =
-                    if self.is_selected(row) { style(row.style).reversed() } else { style(row.style) };
-                Line::styled(row.line.clone(), style)
+                let style = if self.is_selected(row) {
+                    to_terminal_style(row.style).reversed()
+                } else {
+                    to_terminal_style(row.style)
+                };
+                Line::styled(row.rendered_line.clone(), style)
             }));
             lines.extend(note(table));
         }
@@ -228,19 +240,22 @@ impl DashboardState {
     }
 
     /// Renders the detail view of one row.
-    fn details(&self, row: &TopRow, width: usize) -> Vec<Line<'static>> {
-        let mut lines = vec![Line::default(), Line::styled(row.key.clone(), style(row.style).bold())];
+    fn render_details(&self, row: &TopRow, width: usize) -> Vec<Line<'static>> {
+        let mut lines =
+            vec![Line::default(), Line::styled(row.key.clone(), to_terminal_style(row.style).bold())];
         lines.extend(
             row.details
                 .iter()
-                .flat_map(|(name, value)| wrap(&format!("  {name:<18}"), value, width, Style::new())),
+                .flat_map(|(name, value)| wrap_text(&format!("  {name:<18}"), value, width, Style::new())),
         );
         lines
     }
 
     /// Draws the chart of a row's metric, after a blank line.
     fn draw_chart(&self, row: &TopRow, area: Rect, screen: &mut Buffer) {
-        let Some(((name, _), points)) = row.chart.zip(self.charts.get(&row.key)) else { return };
+        let Some(((name, _), points)) = row.charted_metric.zip(self.chart_samples.get(&row.key)) else {
+            return;
+        };
         let points = points.iter().skip(points.len().saturating_sub(area.width.into()));
         let max = points.clone().copied().fold(0.0, f64::max);
         let lines =
@@ -266,7 +281,7 @@ fn draw_line(line: Line<'_>, area: Rect, screen: &mut Buffer) {
 }
 
 /// Renders the help screen.
-fn help() -> Vec<Line<'static>> {
+fn render_help() -> Vec<Line<'static>> {
     let line = |text: &'static str| match text.ends_with(':') {
         true => Line::styled(text, Style::new().bold()),
         false => Line::raw(text),
@@ -279,7 +294,7 @@ fn help() -> Vec<Line<'static>> {
 }
 
 /// Renders the events, newest first.
-fn events(overview: &ClusterOverview, width: usize) -> Vec<Line<'static>> {
+fn render_events(overview: &ClusterOverview, width: usize) -> Vec<Line<'static>> {
     let lines = overview.events.iter().rev().flat_map(|event| {
         let tone = match event.kind {
             ClusterEventKind::Good => RowStyle::Good,
@@ -288,17 +303,17 @@ fn events(overview: &ClusterOverview, width: usize) -> Vec<Line<'static>> {
         };
         let moment = format_timestamp(event.at_ms);
         let time = moment.split_once('T').map_or(&*moment, |(_, time)| time);
-        wrap(&format!("{time}  "), &event.text, width, style(tone))
+        wrap_text(&format!("{time}  "), &event.text, width, to_terminal_style(tone))
     });
     lines.collect()
 }
 
 /// Renders as many of the newest records as fit into `available_lines` lines, including a blank line and the header.
-fn records(activity: &LogActivity, available_lines: usize) -> Vec<Line<'static>> {
-    let note = activity.records_note.clone().map(|note| Line::styled(note, Style::new().dim()));
+fn render_records(activity: &LogActivity, available_lines: usize) -> Vec<Line<'static>> {
+    let note = activity.records_error.clone().map(|note| Line::styled(note, Style::new().dim()));
     let rows = available_lines.saturating_sub(2 + usize::from(note.is_some()));
     let mut table = RecordTable::default();
-    activity.records.iter().rev().take(rows).rev().for_each(|record| table.push(record));
+    activity.newest_records.iter().rev().take(rows).rev().for_each(|record| table.push(record));
     let mut lines: Vec<_> = table.render_pending().into_iter().map(Line::raw).collect();
     if let Some(header) = lines.first_mut() {
         header.style = Style::new().bold();
@@ -311,12 +326,12 @@ fn records(activity: &LogActivity, available_lines: usize) -> Vec<Line<'static>>
 }
 
 /// Breaks `text` at spaces into lines of `width` characters. `label` starts the first line, and indents the others.
-fn wrap(label: &str, text: &str, width: usize, style: Style) -> Vec<Line<'static>> {
-    fill_lines(label, text.split(' '), width, style)
+fn wrap_text(label: &str, text: &str, width: usize, style: Style) -> Vec<Line<'static>> {
+    wrap_parts(label, text.split(' '), width, style)
 }
 
-/// Like [`wrap`], but breaks lines only between `parts`.
-fn fill_lines<'a>(
+/// Like [`wrap_text`], but breaks lines only between `parts`.
+fn wrap_parts<'a>(
     label: &str,
     parts: impl Iterator<Item = &'a str>,
     width: usize,
@@ -333,7 +348,7 @@ fn fill_lines<'a>(
     lines.into_iter().map(|line| Line::styled(line, style)).collect()
 }
 
-fn style(tone: RowStyle) -> Style {
+fn to_terminal_style(tone: RowStyle) -> Style {
     match tone {
         RowStyle::Plain => Style::new(),
         RowStyle::Good => Style::new().fg(Color::Green),
@@ -380,7 +395,12 @@ mod tests {
         ClusterOverview { at_ms, leader: None, brokers: Vec::new(), lists, events: Vec::new(), failure: None }
     }
 
-    fn drawn(view: &mut DashboardState, overview: &ClusterOverview, width: u16, height: u16) -> String {
+    fn draw_to_string(
+        view: &mut DashboardState,
+        overview: &ClusterOverview,
+        width: u16,
+        height: u16,
+    ) -> String {
         let mut screen = Buffer::empty(Rect::new(0, 0, width, height));
         view.draw(overview, &LogActivity::default(), &mut screen);
         let line = |y| (0..width).map(|x| screen[(x, y)].symbol()).collect::<String>() + "\n";
@@ -396,22 +416,25 @@ mod tests {
 
     #[test]
     fn long_text_is_wrapped_below_its_label() {
-        let lines = wrap("at  ", "one two three", 11, Style::new());
+        let lines = wrap_text("at  ", "one two three", 11, Style::new());
         assert_eq!(lines.iter().map(Line::to_string).collect::<Vec<_>>(), ["at  one two", "    three"]);
     }
 
     #[test]
     fn selection_follows_its_row_and_stays_visible() {
         let (mut view, all) = (DashboardState::default(), overview(1, &(0..40).collect::<Vec<_>>()));
-        assert!(!drawn(&mut view, &all, 80, 24).contains("g30"));
+        assert!(!draw_to_string(&mut view, &all, 80, 24).contains("g30"));
         assert!((0..31).all(|_| view.handle_key(KeyAction::Down, &all, &LogActivity::default())));
-        assert!(drawn(&mut view, &all, 80, 24).contains("g30"));
+        assert!(draw_to_string(&mut view, &all, 80, 24).contains("g30"));
         view.handle_key(KeyAction::Sort, &all, &LogActivity::default());
-        let sorted = drawn(&mut view, &all, 80, 24);
+        let sorted = draw_to_string(&mut view, &all, 80, 24);
         assert!(sorted.find("g39").unwrap() < sorted.find("g30").unwrap(), "{sorted}");
         view.handle_key(KeyAction::ToggleDetails, &all, &LogActivity::default());
-        assert!(drawn(&mut view, &all, 80, 24).contains("group g30"));
-        assert!(drawn(&mut view, &overview(2, &[1]), 80, 24).contains("last commit"), "its group is gone");
+        assert!(draw_to_string(&mut view, &all, 80, 24).contains("group g30"));
+        assert!(
+            draw_to_string(&mut view, &overview(2, &[1]), 80, 24).contains("last commit"),
+            "its group is gone"
+        );
         assert!(!view.handle_key(KeyAction::Quit, &all, &LogActivity::default()));
     }
 
@@ -421,10 +444,10 @@ mod tests {
         view.handle_key(KeyAction::ToggleDetails, &overview(0, &[0]), &LogActivity::default());
         for (at_ms, lag) in [(1, 0), (2, 4), (2, 4), (3, 48)] {
             for (width, height) in [(1, 1), (3, 2), (200, 3)] {
-                drawn(&mut view, &overview(at_ms, &[lag]), width, height);
+                draw_to_string(&mut view, &overview(at_ms, &[lag]), width, height);
             }
         }
-        let screen = drawn(&mut view, &overview(3, &[48]), 80, 24);
+        let screen = draw_to_string(&mut view, &overview(3, &[48]), 80, 24);
         assert!(
             screen.contains("at most 48") && screen.contains("\n  █ ") && screen.contains("\n ▄█ "),
             "{screen}"

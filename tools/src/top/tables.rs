@@ -7,7 +7,7 @@ use sequor_cli_common::{
         BrokerMetrics, BrokerOverview, ClusterOverview, ConsumerGroupRow, LockParticipant, LockRow,
         ScheduleRow, TruncatedRowList,
     },
-    cluster_status::role,
+    cluster_status::raft_role_name,
     terminal::{
         humanize::{
             self, format_coarse_ms, format_coarse_size, format_count, format_thousands, format_timestamp,
@@ -47,7 +47,7 @@ pub(super) struct TopTable {
     pub(super) header: String,
     pub(super) rows: Vec<TopRow>,
     /// A note shown below the rows, or instead of them.
-    pub(super) note: Option<String>,
+    pub(super) footer_note: Option<String>,
 }
 
 /// One row of a dashboard table.
@@ -56,17 +56,17 @@ pub(super) struct TopRow {
     /// The unique key of the row, such as `group billing`.
     pub(super) key: String,
     pub(super) style: RowStyle,
-    pub(super) line: String,
+    pub(super) rendered_line: String,
     /// The names and values that the detail view shows.
     pub(super) details: Vec<(&'static str, String)>,
     /// The name and the current value of the metric that the detail view charts.
-    pub(super) chart: Option<(&'static str, f64)>,
+    pub(super) charted_metric: Option<(&'static str, f64)>,
 }
 
 impl TopTable {
     /// Builds the tables of brokers, topics (if there are any), groups, producers, locks and schedules, for lines of
     /// `width` characters.
-    pub(super) fn all(
+    pub(super) fn build_all(
         overview: &ClusterOverview,
         activity: &LogActivity,
         order: SortOrder,
@@ -98,36 +98,36 @@ impl TopTable {
                 head,
                 3..11,
                 (width, &OPTIONAL_BROKER_COLUMNS),
-                brokers.into_iter().map(|it| broker(it, now_ms)),
+                brokers.into_iter().map(|it| broker_row(it, now_ms)),
                 None,
             ),
             Self::new(
                 ["group", "lag", "position", "last commit", "members", "state"],
                 1..5,
                 (width, &[]),
-                groups.into_iter().map(|it| group(it, now_ms)),
-                note(&lists.groups, "consumer groups"),
+                groups.into_iter().map(|it| group_row(it, now_ms)),
+                list_footer_note(&lists.groups, "consumer groups"),
             ),
             Self::new(
                 ["producer", "epoch", "next sequence", "state"],
                 1..3,
                 (width, &[]),
-                activity.producers.iter().map(producer),
-                activity.producers_note.clone(),
+                activity.producers.iter().map(producer_row),
+                activity.missing_producers_reason.clone(),
             ),
             Self::new(
                 ["lock", "token", "waiters", "holder"],
                 1..3,
                 (width, &[]),
-                locks.into_iter().map(lock),
-                note(&lists.locks, "locks"),
+                locks.into_iter().map(lock_row),
+                list_footer_note(&lists.locks, "locks"),
             ),
             Self::new(
                 ["schedule", "next", "last", "state"],
                 1..3,
                 (width, &[]),
-                schedules.into_iter().map(|it| schedule(it, now_ms)),
-                note(&lists.schedules, "schedules"),
+                schedules.into_iter().map(|it| schedule_row(it, now_ms)),
+                list_footer_note(&lists.schedules, "schedules"),
             ),
         ];
         if !topics.is_empty() {
@@ -135,7 +135,7 @@ impl TopTable {
             let note = activity.has_more_topics.then(|| "`sequor topic list` shows more topics".to_owned());
             tables.insert(
                 1,
-                Self::new(head, 1..5, (width, &[]), topics.into_iter().map(|it| topic(it, now_ms)), note),
+                Self::new(head, 1..5, (width, &[]), topics.into_iter().map(|it| topic_row(it, now_ms)), note),
             );
         }
         tables
@@ -146,39 +146,40 @@ impl TopTable {
         numbers: Range<usize>,
         (width, optional_columns): (usize, &[usize]),
         rows: impl Iterator<Item = (TopRow, [String; COLUMNS])>,
-        note: Option<String>,
+        footer_note: Option<String>,
     ) -> Self {
         let mut table = Table::new(head);
         let mut rows: Vec<_> = rows
             .map(|(row, cells)| {
-                table.row(row.style, cells);
+                table.add_row(row.style, cells);
                 row
             })
             .collect();
-        let text = table.plain_text_within(numbers, width, optional_columns);
+        let text = table.render_plain_to_width(numbers, width, optional_columns);
         let mut lines = text.lines().map(str::to_owned);
         let head = lines.next().unwrap_or_default();
-        rows.iter_mut().zip(lines).for_each(|(row, line)| row.line = line);
-        Self { header: head, rows, note }
+        rows.iter_mut().zip(lines).for_each(|(row, line)| row.rendered_line = line);
+        Self { header: head, rows, footer_note }
     }
 
     /// Returns the whole table as text.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn render_text(&self) -> String {
         let head = (!self.rows.is_empty()).then_some(&self.header);
-        let lines = head.into_iter().chain(self.rows.iter().map(|row| &row.line)).chain(&self.note);
+        let lines =
+            head.into_iter().chain(self.rows.iter().map(|row| &row.rendered_line)).chain(&self.footer_note);
         lines.map(|line| format!("{line}\n")).collect()
     }
 }
 
 /// Returns a one-line summary of the cluster's health.
-pub(super) fn headline(overview: &ClusterOverview) -> (RowStyle, String) {
+pub(super) fn health_headline(overview: &ClusterOverview) -> (RowStyle, String) {
     let reachable_count = overview.brokers.iter().filter(|broker| broker.reachable).count();
     let all = overview.brokers.len();
     let leading = overview.brokers.iter().find(|broker| Some(broker.id) == overview.leader);
     match leading.and_then(|broker| Some((broker.id, broker.current_metrics()?))) {
         Some((id, metrics)) => {
             let (term, end, records) =
-                (metrics.term, format_thousands(metrics.end_offset), rate(metrics.records_per_s));
+                (metrics.term, format_thousands(metrics.end_offset), format_rate(metrics.records_per_s));
             let text = format!(
                 "broker {id} is the leader in term {term}; {reachable_count} of {all} reachable; end offset {end}; \
                  {records} records/s"
@@ -195,7 +196,7 @@ pub(super) fn headline(overview: &ClusterOverview) -> (RowStyle, String) {
     }
 }
 
-fn note<T>(list: &TruncatedRowList<T>, noun: &str) -> Option<String> {
+fn list_footer_note<T>(list: &TruncatedRowList<T>, noun: &str) -> Option<String> {
     match &list.error {
         Some(error) => Some(format!("{noun}: {error}")),
         None if list.rows.is_empty() => Some(format!("no {noun}")),
@@ -205,24 +206,24 @@ fn note<T>(list: &TruncatedRowList<T>, noun: &str) -> Option<String> {
 
 impl TopRow {
     fn new(key: String, tone: RowStyle, details: Vec<(&'static str, String)>) -> Self {
-        Self { key, style: tone, line: String::new(), details, chart: None }
+        Self { key, style: tone, rendered_line: String::new(), details, charted_metric: None }
     }
 }
 
-fn or_dash(text: Option<String>) -> String {
+fn text_or_dash(text: Option<String>) -> String {
     text.unwrap_or_else(|| "-".to_owned())
 }
 
-fn rate(per_s: Option<f64>) -> String {
-    or_dash(per_s.map(|per_s| format_thousands(per_s.round() as u64)))
+fn format_rate(per_s: Option<f64>) -> String {
+    text_or_dash(per_s.map(|per_s| format_thousands(per_s.round() as u64)))
 }
 
-fn millis(ms: Option<f64>) -> String {
-    or_dash(ms.map(|ms| if ms < 10.0 { format!("{ms:.1} ms") } else { format!("{ms:.0} ms") }))
+fn format_millis(ms: Option<f64>) -> String {
+    text_or_dash(ms.map(|ms| if ms < 10.0 { format!("{ms:.1} ms") } else { format!("{ms:.0} ms") }))
 }
 
 /// Formats a time relative to now.
-fn from_now(at_ms: i64, now_ms: i64) -> String {
+fn format_relative_time(at_ms: i64, now_ms: i64) -> String {
     let time = format_coarse_ms(at_ms.abs_diff(now_ms));
     if at_ms > now_ms { format!("in {time}") } else { format!("{time} ago") }
 }
@@ -236,16 +237,16 @@ fn abbreviate(name: &str) -> String {
     }
 }
 
-fn broker(broker: &BrokerOverview, now_ms: i64) -> (TopRow, [String; 11]) {
+fn broker_row(broker: &BrokerOverview, now_ms: i64) -> (TopRow, [String; 11]) {
     let (fresh, last) = (broker.current_metrics(), broker.metrics.as_ref());
-    let now = |text: fn(&BrokerMetrics) -> Option<String>| or_dash(fresh.and_then(text));
-    let known = |number: fn(&BrokerMetrics) -> u64| or_dash(last.map(number).map(format_thousands));
+    let now = |text: fn(&BrokerMetrics) -> Option<String>| text_or_dash(fresh.and_then(text));
+    let known = |number: fn(&BrokerMetrics) -> u64| text_or_dash(last.map(number).map(format_thousands));
     let (tone, state) = match fresh {
         None => (RowStyle::Bad, "unreachable"),
         Some(BrokerMetrics { condition: Some(condition), .. }) => (RowStyle::Bad, *condition),
         Some(metrics) => (
             if metrics.role == RaftRole::Leader { RowStyle::Good } else { RowStyle::Plain },
-            role(metrics.role),
+            raft_role_name(metrics.role),
         ),
     };
     let cells = [
@@ -253,38 +254,38 @@ fn broker(broker: &BrokerOverview, now_ms: i64) -> (TopRow, [String; 11]) {
         broker
             .snapshot
             .map_or_else(|| state.to_owned(), |progress| format!("snapshot {}%", progress.percent)),
-        or_dash(last.map(|it| it.version.clone())),
+        text_or_dash(last.map(|it| it.version.clone())),
         now(|it| Some(format_coarse_ms(it.uptime_ms))),
-        or_dash(broker.lag_entries.map(format_thousands)),
-        now(|it| Some(rate(it.writes_per_s))),
-        now(|it| Some(rate(it.reads_per_s))),
-        now(|it| Some(millis(it.sync_ms))),
+        text_or_dash(broker.lag_entries.map(format_thousands)),
+        now(|it| Some(format_rate(it.writes_per_s))),
+        now(|it| Some(format_rate(it.reads_per_s))),
+        now(|it| Some(format_millis(it.sync_ms))),
         now(|it| it.disk_free.map(format_coarse_size)),
         now(|it| it.memory.map(format_coarse_size)),
         now(|it| Some(format_thousands(it.clients))),
     ];
     let details = vec![
         ("address", broker.address.clone()),
-        ("role", or_dash(last.map(|it| role(it.role).to_owned()))),
-        ("last response", or_dash(last.map(|it| from_now(it.at_ms, now_ms)))),
+        ("role", text_or_dash(last.map(|it| raft_role_name(it.role).to_owned()))),
+        ("last response", text_or_dash(last.map(|it| format_relative_time(it.at_ms, now_ms)))),
         ("version", cells[2].clone()),
         ("uptime", cells[3].clone()),
         ("term", known(|it| it.term)),
         ("last index", known(|it| it.last_index)),
         ("commit index", known(|it| it.commit)),
         ("end offset", known(|it| it.end_offset)),
-        ("records/s", now(|it| Some(rate(it.records_per_s)))),
-        ("commit latency", now(|it| Some(millis(it.commit_ms)))),
+        ("records/s", now(|it| Some(format_rate(it.records_per_s)))),
+        ("commit latency", now(|it| Some(format_millis(it.commit_ms)))),
         ("fenced writes", known(|it| it.fenced)),
         ("disk free", cells[8].clone()),
         ("memory", cells[9].clone()),
         ("clients", cells[10].clone()),
     ];
-    let chart = Some(("writes/s", fresh.and_then(|it| it.writes_per_s).unwrap_or_default()));
-    (TopRow { chart, ..TopRow::new(format!("broker {}", broker.id), tone, details) }, cells)
+    let charted_metric = Some(("writes/s", fresh.and_then(|it| it.writes_per_s).unwrap_or_default()));
+    (TopRow { charted_metric, ..TopRow::new(format!("broker {}", broker.id), tone, details) }, cells)
 }
 
-fn group(group: &ConsumerGroupRow, now_ms: i64) -> (TopRow, [String; 6]) {
+fn group_row(group: &ConsumerGroupRow, now_ms: i64) -> (TopRow, [String; 6]) {
     let is_stuck = group.lag > 0 && group.waiting_ms >= WAITING_MS_MAX;
     let (tone, state) = match &group.last_error {
         Some(fault) => (RowStyle::Bad, format!("failed: {fault}")),
@@ -303,9 +304,9 @@ fn group(group: &ConsumerGroupRow, now_ms: i64) -> (TopRow, [String; 6]) {
         ("waiting for", format_coarse_ms(group.waiting_ms)),
         ("members", format_thousands(group.members)),
         ("dead letters", format_count(group.dead_letters, "record")),
-        ("last error", or_dash(group.last_error.clone())),
+        ("last error", text_or_dash(group.last_error.clone())),
     ];
-    let committed = from_now(group.committed_ms.min(now_ms), now_ms);
+    let committed = format_relative_time(group.committed_ms.min(now_ms), now_ms);
     let cells = [
         abbreviate(&group.name),
         lag,
@@ -314,31 +315,31 @@ fn group(group: &ConsumerGroupRow, now_ms: i64) -> (TopRow, [String; 6]) {
         format_thousands(group.members),
         state,
     ];
-    let chart = Some(("lag", group.lag as f64));
-    (TopRow { chart, ..TopRow::new(format!("group {}", group.name), tone, details) }, cells)
+    let charted_metric = Some(("lag", group.lag as f64));
+    (TopRow { charted_metric, ..TopRow::new(format!("group {}", group.name), tone, details) }, cells)
 }
 
-fn topic(topic: &TopicInfo, now_ms: i64) -> (TopRow, [String; 6]) {
+fn topic_row(topic: &TopicInfo, now_ms: i64) -> (TopRow, [String; 6]) {
     let (name, records, end) =
-        (sanitize(&topic.name), format_thousands(topic.records()), format_thousands(topic.end.0));
-    let (size, retention) = (humanize::bytes(topic.bytes), format_retention(topic.retention));
+        (sanitize(&topic.name), format_thousands(topic.record_count()), format_thousands(topic.end.0));
+    let (size, retention) = (humanize::format_bytes(topic.bytes), format_retention(topic.retention));
     let last_write_ms = topic.last_write_ms.map(u64::cast_signed);
     let details = vec![
         ("first offset", format_thousands(topic.first.0)),
         ("end offset", end.clone()),
         ("size", size.clone()),
-        ("last write", or_dash(last_write_ms.map(format_timestamp))),
+        ("last write", text_or_dash(last_write_ms.map(format_timestamp))),
         ("retention", retention.clone()),
     ];
-    let last_write = or_dash(last_write_ms.map(|ms| from_now(ms.min(now_ms), now_ms)));
-    let (cells, chart) = (
+    let last_write = text_or_dash(last_write_ms.map(|ms| format_relative_time(ms.min(now_ms), now_ms)));
+    let (cells, charted_metric) = (
         [abbreviate(&name), records, end, size, last_write, retention],
-        Some(("records", topic.records() as f64)),
+        Some(("records", topic.record_count() as f64)),
     );
-    (TopRow { chart, ..TopRow::new(format!("topic {name}"), RowStyle::Plain, details) }, cells)
+    (TopRow { charted_metric, ..TopRow::new(format!("topic {name}"), RowStyle::Plain, details) }, cells)
 }
 
-fn producer(producer: &ProducerInfo) -> (TopRow, [String; 4]) {
+fn producer_row(producer: &ProducerInfo) -> (TopRow, [String; 4]) {
     let (name, epoch, next) =
         (sanitize(&producer.name), producer.epoch.to_string(), format_thousands(producer.next.0));
     let (tone, state) =
@@ -354,7 +355,7 @@ fn producer(producer: &ProducerInfo) -> (TopRow, [String; 4]) {
     (TopRow::new(format!("producer {name}"), tone, details), cells)
 }
 
-fn lock(lock: &LockRow) -> (TopRow, [String; 4]) {
+fn lock_row(lock: &LockRow) -> (TopRow, [String; 4]) {
     let holder = |client: &LockParticipant| {
         ("holder", format!("{}, with fencing token {}", client.owner, client.fencing_token.unwrap_or(0)))
     };
@@ -368,14 +369,14 @@ fn lock(lock: &LockRow) -> (TopRow, [String; 4]) {
         Some(first) => first.owner.clone(),
         None => "none".to_owned(),
     };
-    let token = or_dash(first.and_then(|first| first.fencing_token).map(|token| token.to_string()));
+    let token = text_or_dash(first.and_then(|first| first.fencing_token).map(|token| token.to_string()));
     let cells = [abbreviate(&lock.name), token, format_thousands(lock.waiter_count as u64), owner];
     let tone = if lock.is_internal { RowStyle::Faint } else { RowStyle::Plain };
-    let chart = Some(("waiters", lock.waiter_count as f64));
-    (TopRow { chart, ..TopRow::new(format!("lock {}", lock.name), tone, details) }, cells)
+    let charted_metric = Some(("waiters", lock.waiter_count as f64));
+    (TopRow { charted_metric, ..TopRow::new(format!("lock {}", lock.name), tone, details) }, cells)
 }
 
-fn schedule(schedule: &ScheduleRow, now_ms: i64) -> (TopRow, [String; 4]) {
+fn schedule_row(schedule: &ScheduleRow, now_ms: i64) -> (TopRow, [String; 4]) {
     let is_blocked = schedule.state.as_ref().is_some_and(|now| now.starts_with("blocked:"));
     let tone = match schedule.next_ms {
         None => RowStyle::Faint,
@@ -385,15 +386,15 @@ fn schedule(schedule: &ScheduleRow, now_ms: i64) -> (TopRow, [String; 4]) {
     let details = vec![
         ("when", schedule.when.clone()),
         ("next run", schedule.next_ms.map_or_else(|| "paused".to_owned(), format_timestamp)),
-        ("last run", or_dash(schedule.last_ms.map(format_timestamp))),
-        ("last outcome", or_dash(schedule.last.clone())),
+        ("last run", text_or_dash(schedule.last_ms.map(format_timestamp))),
+        ("last outcome", text_or_dash(schedule.last.clone())),
         ("failures", format_thousands(schedule.failures as u64)),
-        ("state", or_dash(schedule.state.clone())),
+        ("state", text_or_dash(schedule.state.clone())),
     ];
     let cells = [
         abbreviate(&schedule.name),
-        schedule.next_ms.map_or_else(|| "paused".to_owned(), |next_ms| from_now(next_ms, now_ms)),
-        or_dash(schedule.last_ms.map(|last_ms| from_now(last_ms, now_ms))),
+        schedule.next_ms.map_or_else(|| "paused".to_owned(), |next_ms| format_relative_time(next_ms, now_ms)),
+        text_or_dash(schedule.last_ms.map(|last_ms| format_relative_time(last_ms, now_ms))),
         schedule.state.clone().or_else(|| schedule.last.clone()).unwrap_or_default(),
     ];
     (TopRow::new(format!("schedule {}", schedule.name), tone, details), cells)

@@ -15,7 +15,7 @@ use rustix::{
     termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr},
 };
 use sequor_cli_common::{
-    exit_codes::{CliError, cannot},
+    exit_codes::{CliError, cannot_error},
     signals::SignalListener,
     terminal::{
         buffered_stdout::{self, BufferedStdout},
@@ -61,7 +61,7 @@ pub(super) enum TerminalEvent {
 pub(super) struct Terminal {
     original_termios: Termios,
     stdin: Stdin,
-    keys: VecDeque<KeyAction>,
+    pending_keys: VecDeque<KeyAction>,
     signals: SignalListener,
     output: BufferedStdout,
     previous_frame: Buffer,
@@ -69,21 +69,21 @@ pub(super) struct Terminal {
 }
 
 impl Terminal {
-    pub(super) fn enter() -> Result<Self, CliError> {
+    pub(super) fn enter_full_screen() -> Result<Self, CliError> {
         let signals = SignalListener::new(&[Signal::WINCH, Signal::CONT, Signal::TSTP, Signal::QUIT])?;
-        let modes = tcgetattr(io::stdin()).map_err(cannot("read the terminal settings"))?;
-        let (stdin, keys, output) = (tokio::io::stdin(), VecDeque::new(), BufferedStdout::new());
+        let modes = tcgetattr(io::stdin()).map_err(cannot_error("read the terminal settings"))?;
+        let (stdin, pending_keys, output) = (tokio::io::stdin(), VecDeque::new(), BufferedStdout::new());
         let (previous_frame, in_colour) = (Buffer::default(), wants_colour());
         let mut terminal = Self {
             original_termios: modes,
             stdin,
-            keys,
+            pending_keys,
             signals,
             output,
             previous_frame,
             use_colour: in_colour,
         };
-        terminal.enter_raw_mode().map_err(cannot("switch the terminal to raw mode"))?;
+        terminal.enter_raw_mode().map_err(cannot_error("switch the terminal to raw mode"))?;
         Ok(terminal)
     }
 
@@ -101,9 +101,9 @@ impl Terminal {
         self.output.buffer().extend_from_slice(LEAVE_SCREEN.as_bytes());
         self.output.flush().await?;
         tcsetattr(io::stdin(), OptionalActions::Now, &self.original_termios)
-            .map_err(cannot("restore the terminal settings"))?;
-        emulate_default_handler(Signal::TSTP.as_raw()).map_err(cannot("suspend the process"))?;
-        self.enter_raw_mode().map_err(cannot("switch the terminal to raw mode"))
+            .map_err(cannot_error("restore the terminal settings"))?;
+        emulate_default_handler(Signal::TSTP.as_raw()).map_err(cannot_error("suspend the process"))?;
+        self.enter_raw_mode().map_err(cannot_error("switch the terminal to raw mode"))
     }
 
     /// Returns an empty frame with the terminal's current size.
@@ -115,7 +115,7 @@ impl Terminal {
     }
 
     /// Draws a frame, writing only the cells that differ from the previous one.
-    pub(super) async fn show(&mut self, screen: Buffer) -> Result<(), CliError> {
+    pub(super) async fn draw_frame(&mut self, screen: Buffer) -> Result<(), CliError> {
         let mut text = String::new();
         if self.previous_frame.area != screen.area {
             text += "\x1b[0m\x1b[2J";
@@ -141,7 +141,7 @@ impl Terminal {
     /// Waits for the next key press or resize. Cancel safe.
     pub(super) async fn next_event(&mut self) -> io::Result<TerminalEvent> {
         loop {
-            match self.keys.pop_front() {
+            match self.pending_keys.pop_front() {
                 Some(KeyAction::Repaint) => return self.enter_raw_mode().map(|()| TerminalEvent::Resized),
                 Some(key) => return Ok(TerminalEvent::Key(key)),
                 None => {}
@@ -149,14 +149,14 @@ impl Terminal {
             let mut bytes = [0; 256];
             tokio::select! {
                 received = self.signals.next() => match received.signal {
-                    Signal::CONT => self.keys.push_back(KeyAction::Repaint),
-                    Signal::TSTP => self.keys.push_back(KeyAction::Suspend),
-                    Signal::QUIT => self.keys.push_back(KeyAction::Quit),
+                    Signal::CONT => self.pending_keys.push_back(KeyAction::Repaint),
+                    Signal::TSTP => self.pending_keys.push_back(KeyAction::Suspend),
+                    Signal::QUIT => self.pending_keys.push_back(KeyAction::Quit),
                     _ => return Ok(TerminalEvent::Resized),
                 },
                 read = self.stdin.read(&mut bytes) => match read? {
                     0 => return Ok(TerminalEvent::Key(KeyAction::Quit)),
-                    read => self.keys.extend(parse_keys(&bytes[..read])),
+                    read => self.pending_keys.extend(parse_keys(&bytes[..read])),
                 },
             }
         }

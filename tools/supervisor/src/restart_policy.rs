@@ -61,7 +61,7 @@ pub enum RestartDecision {
 /// After a failure the command gets one record, to isolate a bad one; each success doubles the number.
 #[derive(Debug)]
 pub struct RestartBackoffState {
-    record_limit: usize,
+    max_records_per_process: usize,
     backoff: Duration,
 }
 
@@ -69,25 +69,28 @@ impl RestartBackoffState {
     /// Creates the initial state. `has_failed` means that a previous group member already failed on the current record.
     #[must_use]
     pub fn new(has_failed: bool) -> Self {
-        Self { record_limit: if has_failed { 1 } else { usize::MAX }, backoff: BACKOFF_MIN }
+        Self { max_records_per_process: if has_failed { 1 } else { usize::MAX }, backoff: BACKOFF_MIN }
     }
 
     /// Returns the maximum number of records for the next process of the command.
     #[must_use]
-    pub fn record_limit(&self) -> usize {
-        self.record_limit
+    pub fn max_records_per_process(&self) -> usize {
+        self.max_records_per_process
     }
 
     /// Records that the command processed all its records. Doubles the record limit and resets the backoff.
     pub fn on_success(&mut self) {
-        self.record_limit =
-            if self.record_limit >= UNLIMITED_THRESHOLD { usize::MAX } else { self.record_limit * 2 };
+        self.max_records_per_process = if self.max_records_per_process >= UNLIMITED_THRESHOLD {
+            usize::MAX
+        } else {
+            self.max_records_per_process * 2
+        };
         self.reset_backoff();
     }
 
     /// Limits the next process of the command to one record, after a failure.
     pub fn limit_to_one_record(&mut self) {
-        self.record_limit = 1;
+        self.max_records_per_process = 1;
     }
 
     /// Records that the command failed on records of the log, and returns what to do next.

@@ -148,7 +148,7 @@ struct TrackedCommand {
     /// Whether the watchdog was instructed to kill the command.
     is_kill_requested: bool,
     /// When to kill the watchdog itself, if it has not killed the command by then.
-    kill_at: Option<TimeSinceBoot>,
+    kill_watchdog_at: Option<TimeSinceBoot>,
 }
 
 /// A sans-io state machine that manages the commands under one lease. Pass it [`SupervisorEvent`]s and the current
@@ -156,39 +156,39 @@ struct TrackedCommand {
 #[derive(Debug)]
 pub struct Supervisor {
     config: SupervisorConfig,
-    ttl: Duration,
-    valid_until: TimeSinceBoot,
+    lease_ttl: Duration,
+    lease_valid_until: TimeSinceBoot,
     /// Whether the lease is lost. A later renewal does not reset this.
-    is_lost: bool,
-    is_rejected: bool,
+    is_lease_lost: bool,
+    is_access_denied: bool,
     /// The last termination signal, and when it arrived.
-    signal: Option<(UnixSignal, TimeSinceBoot)>,
-    is_forced: bool,
-    is_finished: bool,
+    last_termination_signal: Option<(UnixSignal, TimeSinceBoot)>,
+    is_stop_forced: bool,
+    is_work_finished: bool,
     has_exited: bool,
     slots: BTreeMap<ConcurrencySlotId, SlotState>,
     next_slot: ConcurrencySlotId,
-    last_full_warning: Option<TimeSinceBoot>,
+    slots_full_warned_at: Option<TimeSinceBoot>,
     actions: VecDeque<SupervisorAction>,
 }
 
 impl Supervisor {
-    /// Creates a supervisor for a lease with the given `ttl` that is guaranteed valid until `until`.
+    /// Creates a supervisor for a lease with the given `lease_ttl` that is guaranteed valid until `until`.
     #[must_use]
-    pub fn new(config: SupervisorConfig, ttl: Duration, until: TimeSinceBoot) -> Self {
+    pub fn new(config: SupervisorConfig, lease_ttl: Duration, until: TimeSinceBoot) -> Self {
         Self {
             config,
-            ttl,
-            valid_until: until,
-            is_lost: false,
-            is_rejected: false,
-            signal: None,
-            is_forced: false,
-            is_finished: false,
+            lease_ttl,
+            lease_valid_until: until,
+            is_lease_lost: false,
+            is_access_denied: false,
+            last_termination_signal: None,
+            is_stop_forced: false,
+            is_work_finished: false,
             has_exited: false,
             slots: BTreeMap::new(),
             next_slot: ConcurrencySlotId(0),
-            last_full_warning: None,
+            slots_full_warned_at: None,
             actions: VecDeque::new(),
         }
     }
@@ -196,11 +196,11 @@ impl Supervisor {
     /// Returns the reason why the supervisor is stopping, if it is.
     #[must_use]
     pub fn stop_reason(&self) -> Option<SupervisorStopReason> {
-        match self.signal {
-            _ if self.is_rejected => Some(SupervisorStopReason::Rejected),
-            Some((signal, _)) if self.is_forced => Some(SupervisorStopReason::Forced(signal)),
+        match self.last_termination_signal {
+            _ if self.is_access_denied => Some(SupervisorStopReason::Rejected),
+            Some((signal, _)) if self.is_stop_forced => Some(SupervisorStopReason::Forced(signal)),
             Some((signal, _)) => Some(SupervisorStopReason::Signal(signal)),
-            None => self.is_lost.then_some(SupervisorStopReason::Lost),
+            None => self.is_lease_lost.then_some(SupervisorStopReason::Lost),
         }
     }
 
@@ -208,13 +208,13 @@ impl Supervisor {
     /// slots are in use.
     pub fn acquire_slot(&mut self, now: TimeSinceBoot) -> Option<ConcurrencySlotId> {
         self.tick(now);
-        if self.stop_reason().is_some() || self.is_finished {
+        if self.stop_reason().is_some() || self.is_work_finished {
             return None;
         }
         if self.slots.len() >= self.config.max_slots {
-            if self.last_full_warning.is_none_or(|at| now >= at + FULL_WARNING_INTERVAL) {
+            if self.slots_full_warned_at.is_none_or(|at| now >= at + FULL_WARNING_INTERVAL) {
                 inject_bug!(NoWarningWhenFull, return None);
-                self.last_full_warning = Some(now);
+                self.slots_full_warned_at = Some(now);
                 self.actions
                     .push_back(SupervisorAction::Warn(SupervisorWarning::Full(self.config.max_slots)));
             }
@@ -232,14 +232,14 @@ impl Supervisor {
     ///
     /// # Panics
     /// Panics if the caller does not hold the slot, or if another command runs in it.
-    pub fn start(
+    pub fn start_command(
         &mut self,
         now: TimeSinceBoot,
         slot: ConcurrencySlotId,
         limit: Option<Duration>,
     ) -> Option<TimeSinceBoot> {
         self.tick(now);
-        let is_in_grace = !self.is_lost && self.grace_end().is_some_and(|at| now < at);
+        let is_in_grace = !self.is_lease_lost && self.grace_period_end().is_some_and(|at| now < at);
         if self
             .stop_reason()
             .is_some_and(|stop| !(is_in_grace && matches!(stop, SupervisorStopReason::Signal(_))))
@@ -252,17 +252,17 @@ impl Supervisor {
         };
         let state = self.slots.get_mut(&slot).expect("the caller holds the slot");
         assert!(state.command.replace(command).is_none(), "a slot runs one command at a time");
-        Some(self.valid_until)
+        Some(self.lease_valid_until)
     }
 
     /// Handles an event. The caller must call [`Supervisor::tick`] afterwards.
     pub fn handle(&mut self, now: TimeSinceBoot, event: SupervisorEvent) {
         match event {
-            SupervisorEvent::Renewed(until) => self.renew(until),
+            SupervisorEvent::Renewed(until) => self.on_lease_renewed(until),
             SupervisorEvent::Lost => self.on_lease_lost(now),
             SupervisorEvent::Rejected => {
-                self.is_rejected = true;
-                inject_bug!(RejectedHolderKeepsLease, self.is_rejected = false);
+                self.is_access_denied = true;
+                inject_bug!(RejectedHolderKeepsLease, self.is_access_denied = false);
             }
             SupervisorEvent::Signal(signal, is_delivered) => self.handle_signal(now, signal, is_delivered),
             SupervisorEvent::Cancel(slot) => self.terminate(slot, CommandOutcome::Cancelled),
@@ -272,27 +272,27 @@ impl Supervisor {
                 self.kill(now, slot, CommandOutcome::Cancelled);
             }
             SupervisorEvent::WatchdogExited(slot, report) => self.on_watchdog_exit(now, slot, report),
-            SupervisorEvent::Finished => self.is_finished = true,
+            SupervisorEvent::Finished => self.is_work_finished = true,
         }
         self.slots.retain(|_, state| !state.is_released || state.command.is_some());
     }
 
     /// Processes the deadlines that have expired by `now`.
     pub fn tick(&mut self, now: TimeSinceBoot) {
-        if now >= sigkill_deadline(self.valid_until, self.ttl) {
+        if now >= sigkill_deadline(self.lease_valid_until, self.lease_ttl) {
             self.on_lease_lost(now);
         }
-        let is_grace_over = self.grace_end().is_some_and(|at| now >= at);
+        let is_grace_over = self.grace_period_end().is_some_and(|at| now >= at);
         for slot in self.running_slots() {
             let Some(command) = self.command(slot) else { continue };
             let is_timed_out = command.deadline.is_some_and(|at| now >= at);
-            if command.kill_at.take_if(|at| now >= *at).is_some() {
+            if command.kill_watchdog_at.take_if(|at| now >= *at).is_some() {
                 self.actions.push_back(SupervisorAction::Kill(slot));
-            } else if self.is_forced || self.is_finished {
+            } else if self.is_stop_forced || self.is_work_finished {
                 self.kill(now, slot, CommandOutcome::Stopped);
             } else if is_timed_out {
                 self.terminate(slot, CommandOutcome::TimedOut);
-            } else if is_grace_over || self.is_rejected {
+            } else if is_grace_over || self.is_access_denied {
                 self.terminate(slot, CommandOutcome::Stopped);
             }
         }
@@ -305,11 +305,11 @@ impl Supervisor {
     #[must_use]
     pub fn next_tick(&self) -> Option<TimeSinceBoot> {
         let deadlines = |command: &TrackedCommand| match command.termination_reason {
-            Some(_) => [command.kill_at, None],
-            None => [command.deadline, self.grace_end()],
+            Some(_) => [command.kill_watchdog_at, None],
+            None => [command.deadline, self.grace_period_end()],
         };
         let commands = self.slots.values().filter_map(|state| state.command.as_ref());
-        let lease = (!self.is_lost).then(|| sigkill_deadline(self.valid_until, self.ttl));
+        let lease = (!self.is_lease_lost).then(|| sigkill_deadline(self.lease_valid_until, self.lease_ttl));
         commands.flat_map(deadlines).chain([lease, self.exit_at()]).flatten().min()
     }
 
@@ -327,19 +327,19 @@ impl Supervisor {
     }
 
     /// Returns when the grace period after a signal ends.
-    fn grace_end(&self) -> Option<TimeSinceBoot> {
-        match (self.signal, self.config.on_signal) {
+    fn grace_period_end(&self) -> Option<TimeSinceBoot> {
+        match (self.last_termination_signal, self.config.on_signal) {
             (Some((_, at)), SignalPolicy::ShutdownAfter(grace)) => Some(at.saturating_add(grace)),
             _ => None,
         }
     }
 
-    fn renew(&mut self, until: TimeSinceBoot) {
+    fn on_lease_renewed(&mut self, until: TimeSinceBoot) {
         // Ignore jitter: two readings of the same renewal differ slightly.
-        if self.is_lost || until <= self.valid_until + self.ttl / 100 {
+        if self.is_lease_lost || until <= self.lease_valid_until + self.lease_ttl / 100 {
             return;
         }
-        self.valid_until = until;
+        self.lease_valid_until = until;
         for (slot, state) in &self.slots {
             if state.command.as_ref().is_some_and(|command| !command.is_kill_requested) {
                 self.actions.push_back(SupervisorAction::Send(*slot, SupervisorMessage::ValidUntil(until)));
@@ -348,7 +348,7 @@ impl Supervisor {
     }
 
     fn on_lease_lost(&mut self, now: TimeSinceBoot) {
-        self.is_lost = true;
+        self.is_lease_lost = true;
         self.running_slots().into_iter().for_each(|slot| self.kill(now, slot, CommandOutcome::Lost));
     }
 
@@ -363,15 +363,15 @@ impl Supervisor {
         if !signal.requests_termination() || is_forwarded && signal == UnixSignal::Quit {
             return;
         }
-        match (self.signal, self.config.on_signal) {
+        match (self.last_termination_signal, self.config.on_signal) {
             (Some((_, at)), _) if now < at + DUPLICATE_SIGNAL_WINDOW => return,
-            (Some(_), _) => self.is_forced |= !is_forwarded,
+            (Some(_), _) => self.is_stop_forced |= !is_forwarded,
             (None, SignalPolicy::ShutdownAfter(grace)) if !running.is_empty() => {
                 self.actions.push_back(SupervisorAction::Warn(SupervisorWarning::GracePeriod(grace)));
             }
             (None, _) => {}
         }
-        self.signal = Some((signal, now));
+        self.last_termination_signal = Some((signal, now));
     }
 
     fn terminate(&mut self, slot: ConcurrencySlotId, reason: CommandOutcome) {
@@ -382,9 +382,9 @@ impl Supervisor {
     }
 
     fn kill(&mut self, now: TimeSinceBoot, slot: ConcurrencySlotId, reason: CommandOutcome) {
-        let kill_at = self.valid_until.min(now + SCHEDULING_ALLOWANCE);
+        let kill_at = self.lease_valid_until.min(now + SCHEDULING_ALLOWANCE);
         if let Some(command) = self.command(slot).filter(|command| !command.is_kill_requested) {
-            (command.is_kill_requested, command.kill_at) = (true, Some(kill_at));
+            (command.is_kill_requested, command.kill_watchdog_at) = (true, Some(kill_at));
             command.termination_reason.get_or_insert(reason);
             self.actions
                 .push_back(SupervisorAction::Send(slot, SupervisorMessage::ValidUntil(TimeSinceBoot::ZERO)));
@@ -426,11 +426,13 @@ impl Supervisor {
             return None;
         }
         let idle_since = self.slots.values().map(|state| state.idle_since).max();
-        match (self.stop_reason(), self.signal, idle_since) {
-            _ if self.is_finished || self.is_rejected || self.is_forced => Some(TimeSinceBoot::ZERO),
+        match (self.stop_reason(), self.last_termination_signal, idle_since) {
+            _ if self.is_work_finished || self.is_access_denied || self.is_stop_forced => {
+                Some(TimeSinceBoot::ZERO)
+            }
             (Some(_), _, None) => Some(TimeSinceBoot::ZERO),
             (_, Some((_, at)), Some(since)) => {
-                Some(since.max(at) + if self.is_lost { SCHEDULING_ALLOWANCE } else { self.ttl })
+                Some(since.max(at) + if self.is_lease_lost { SCHEDULING_ALLOWANCE } else { self.lease_ttl })
             }
             _ => None,
         }
@@ -440,13 +442,13 @@ impl Supervisor {
         self.has_exited = true;
         if !self.slots.is_empty()
             && matches!(self.stop_reason(), Some(SupervisorStopReason::Signal(_)))
-            && !self.is_finished
+            && !self.is_work_finished
         {
             self.actions
                 .push_back(SupervisorAction::Warn(SupervisorWarning::UnrecordedOutcomes(self.slots.len())));
         }
         self.actions.extend(
-            (!self.is_lost)
+            (!self.is_lease_lost)
                 .then_some(SupervisorAction::ReleaseLease)
                 .into_iter()
                 .chain([SupervisorAction::Exit]),
@@ -460,46 +462,51 @@ mod tests {
 
     const TERM: SupervisorEvent = SupervisorEvent::Signal(UnixSignal::Terminate, false);
 
-    fn at(seconds: f64) -> TimeSinceBoot {
+    fn at_second(seconds: f64) -> TimeSinceBoot {
         TimeSinceBoot::from_secs_f64(seconds)
     }
 
     /// Returns a supervisor with one running command and a 20 s lease that is valid until second 20.
-    fn started(on_signal: SignalPolicy) -> (Supervisor, ConcurrencySlotId) {
-        let mut supervisor = Supervisor::new(SupervisorConfig { max_slots: 1, on_signal }, at(20.), at(20.));
-        let slot = supervisor.acquire_slot(at(0.)).unwrap();
-        assert_eq!(supervisor.start(at(0.), slot, None), Some(at(20.)));
+    fn started_supervisor(on_signal: SignalPolicy) -> (Supervisor, ConcurrencySlotId) {
+        let mut supervisor =
+            Supervisor::new(SupervisorConfig { max_slots: 1, on_signal }, at_second(20.), at_second(20.));
+        let slot = supervisor.acquire_slot(at_second(0.)).unwrap();
+        assert_eq!(supervisor.start_command(at_second(0.), slot, None), Some(at_second(20.)));
         (supervisor, slot)
     }
 
-    fn actions(supervisor: &mut Supervisor, now: f64, events: &[SupervisorEvent]) -> Vec<SupervisorAction> {
-        events.iter().for_each(|event| supervisor.handle(at(now), *event));
-        supervisor.tick(at(now));
+    fn actions_after_events(
+        supervisor: &mut Supervisor,
+        now: f64,
+        events: &[SupervisorEvent],
+    ) -> Vec<SupervisorAction> {
+        events.iter().for_each(|event| supervisor.handle(at_second(now), *event));
+        supervisor.tick(at_second(now));
         core::iter::from_fn(|| supervisor.poll_action()).collect()
     }
 
     #[test]
     fn first_signal_starts_the_grace_period_and_second_signal_kills() {
-        let (mut supervisor, slot) = started(SignalPolicy::ShutdownAfter(at(5.)));
+        let (mut supervisor, slot) = started_supervisor(SignalPolicy::ShutdownAfter(at_second(5.)));
         assert_eq!(
-            actions(&mut supervisor, 1., &[TERM]),
-            [SupervisorAction::Warn(SupervisorWarning::GracePeriod(at(5.)))]
+            actions_after_events(&mut supervisor, 1., &[TERM]),
+            [SupervisorAction::Warn(SupervisorWarning::GracePeriod(at_second(5.)))]
         );
         assert_eq!(
-            actions(&mut supervisor, 1.1, &[TERM]),
+            actions_after_events(&mut supervisor, 1.1, &[TERM]),
             [],
             "a duplicate signal, sent to the process group, is ignored"
         );
-        assert_eq!(supervisor.next_tick(), Some(at(6.)));
+        assert_eq!(supervisor.next_tick(), Some(at_second(6.)));
         assert_eq!(
-            actions(&mut supervisor, 6., &[]),
+            actions_after_events(&mut supervisor, 6., &[]),
             [SupervisorAction::Send(slot, SupervisorMessage::Terminate)]
         );
         assert_eq!(
-            actions(&mut supervisor, 7., &[TERM]),
+            actions_after_events(&mut supervisor, 7., &[TERM]),
             [SupervisorAction::Send(slot, SupervisorMessage::ValidUntil(TimeSinceBoot::ZERO))]
         );
-        let ended = actions(
+        let ended = actions_after_events(
             &mut supervisor,
             7.,
             &[SupervisorEvent::WatchdogExited(
@@ -519,21 +526,21 @@ mod tests {
 
     #[test]
     fn forwarded_signals_never_kill_the_command() {
-        let (mut supervisor, slot) = started(SignalPolicy::Forward);
+        let (mut supervisor, slot) = started_supervisor(SignalPolicy::Forward);
         let forwarded = [SupervisorAction::Send(
             slot,
             SupervisorMessage::Signal { signal: UnixSignal::Terminate, is_delivered: false },
         )];
         for now in [1., 2., 14.] {
-            assert_eq!(actions(&mut supervisor, now, &[TERM]), forwarded);
+            assert_eq!(actions_after_events(&mut supervisor, now, &[TERM]), forwarded);
         }
     }
 
     #[test]
     fn exit_code_under_a_valid_lease_counts_even_if_the_holder_then_freezes() {
-        let (mut supervisor, slot) = started(SignalPolicy::Forward);
-        assert_eq!(actions(&mut supervisor, 60., &[])[1], SupervisorAction::Kill(slot));
-        let ended = actions(
+        let (mut supervisor, slot) = started_supervisor(SignalPolicy::Forward);
+        assert_eq!(actions_after_events(&mut supervisor, 60., &[])[1], SupervisorAction::Kill(slot));
+        let ended = actions_after_events(
             &mut supervisor,
             60.,
             &[SupervisorEvent::WatchdogExited(slot, Some(WatchdogExitMessage::Exited(0)))],
@@ -544,21 +551,21 @@ mod tests {
             "the cluster may still accept the outcome"
         );
         assert_eq!(
-            actions(&mut supervisor, 61., &[SupervisorEvent::Release(slot)]),
+            actions_after_events(&mut supervisor, 61., &[SupervisorEvent::Release(slot)]),
             [SupervisorAction::Exit]
         );
     }
 
     #[test]
     fn wait_for_unrecorded_outcomes_after_a_signal_is_bounded() {
-        let (mut supervisor, slot) = started(SignalPolicy::ShutdownAfter(at(5.)));
-        actions(
+        let (mut supervisor, slot) = started_supervisor(SignalPolicy::ShutdownAfter(at_second(5.)));
+        actions_after_events(
             &mut supervisor,
             1.,
             &[SupervisorEvent::WatchdogExited(slot, Some(WatchdogExitMessage::Exited(0))), TERM],
         );
         assert_eq!(
-            actions(&mut supervisor, 19., &[]),
+            actions_after_events(&mut supervisor, 19., &[]),
             [SupervisorAction::Warn(SupervisorWarning::UnrecordedOutcomes(1)), SupervisorAction::Exit]
         );
     }

@@ -96,36 +96,36 @@ struct KillRounds {
 /// Pass it [`WatchdogEvent`]s and the current time, and execute the [`WatchdogAction`]s that it emits.
 #[derive(Debug)]
 pub struct Watchdog {
-    ttl: Duration,
+    lease_ttl: Duration,
     /// Whether descendants may keep running after the command exits, without being waited for.
-    leaves_running: bool,
-    valid_until: TimeSinceBoot,
+    leaves_descendants_running: bool,
+    lease_valid_until: TimeSinceBoot,
     stage: WatchdogStage,
     /// Why the command is being terminated, and the deadline for SIGKILL. A later renewal does not reset this.
     termination: Option<(TerminationCause, TimeSinceBoot)>,
     kill_rounds: Option<KillRounds>,
     /// Whether termination was requested. If so, descendants that outlive the command get SIGTERM.
     is_termination_requested: bool,
-    warn_at: Option<TimeSinceBoot>,
+    next_warning_at: Option<TimeSinceBoot>,
     actions: VecDeque<WatchdogAction>,
 }
 
 impl Watchdog {
-    /// Creates a watchdog for a lease with the given `ttl` that is guaranteed valid until `until`. If `leaves_running`,
+    /// Creates a watchdog for a lease with the given `lease_ttl` that is guaranteed valid until `until`. If `leaves_descendants_running`,
     /// it does not wait for descendants after the command exits.
     #[must_use]
-    pub fn new(ttl: Duration, until: TimeSinceBoot, leaves_running: bool) -> Self {
+    pub fn new(lease_ttl: Duration, until: TimeSinceBoot, leaves_descendants_running: bool) -> Self {
         let (stage, actions) = (WatchdogStage::Waiting, VecDeque::new());
-        let (termination, kill_rounds, warn_at) = (None, None, None);
+        let (termination, kill_rounds, next_warning_at) = (None, None, None);
         Self {
-            ttl,
-            leaves_running,
-            valid_until: until,
+            lease_ttl,
+            leaves_descendants_running,
+            lease_valid_until: until,
             stage,
             termination,
             kill_rounds,
             is_termination_requested: false,
-            warn_at,
+            next_warning_at,
             actions,
         }
     }
@@ -135,25 +135,26 @@ impl Watchdog {
     pub fn handle(&mut self, now: TimeSinceBoot, event: WatchdogEvent) {
         match event {
             _ if self.stage == WatchdogStage::Reported => {}
-            WatchdogEvent::Message(SupervisorMessage::ValidUntil(until)) => self.valid_until = until,
+            WatchdogEvent::Message(SupervisorMessage::ValidUntil(until)) => self.lease_valid_until = until,
             WatchdogEvent::Message(SupervisorMessage::Terminate) => {
                 self.terminate(now, TerminationCause::Requested, now + KILL_TIMEOUT);
             }
             WatchdogEvent::Message(SupervisorMessage::Signal { signal, is_delivered }) => {
                 self.forward_signal(signal, is_delivered);
             }
-            WatchdogEvent::Orphaned => self.valid_until = TimeSinceBoot::ZERO,
+            WatchdogEvent::Orphaned => self.lease_valid_until = TimeSinceBoot::ZERO,
             WatchdogEvent::CommandExited(code) => {
-                (self.stage, self.warn_at) = (WatchdogStage::Exited(code), Some(now + FIRST_WARNING_DELAY));
-                let is_over = self.leaves_running && self.termination.is_none();
+                (self.stage, self.next_warning_at) =
+                    (WatchdogStage::Exited(code), Some(now + FIRST_WARNING_DELAY));
+                let is_over = self.leaves_descendants_running && self.termination.is_none();
                 inject_bug!(DescendantsStay if self.termination.is_some(), let is_over = true);
                 if is_over {
-                    self.report(now);
+                    self.report_exit(now);
                 } else if self.is_termination_requested || SIGNAL_EXIT_CODES.contains(&code) {
                     self.actions.push_back(WatchdogAction::TerminateAll);
                 }
             }
-            WatchdogEvent::AllExited => self.report(now),
+            WatchdogEvent::AllExited => self.report_exit(now),
         }
     }
 
@@ -163,7 +164,7 @@ impl Watchdog {
         match self.stage {
             WatchdogStage::Reported => return,
             WatchdogStage::Waiting if self.termination.is_some() || now >= sigkill_at => {
-                return self.report(now);
+                return self.report_exit(now);
             }
             WatchdogStage::Waiting if now >= sigterm_at => return,
             WatchdogStage::Waiting => {
@@ -175,10 +176,10 @@ impl Watchdog {
         if now >= sigterm_at {
             self.terminate(now, TerminationCause::LeaseExpiring, sigkill_at);
         }
-        if self.kill_at().is_some_and(|at| now >= at) {
+        if self.next_kill_round_at().is_some_and(|at| now >= at) {
             self.kill(now);
-        } else if self.warn_at.is_some_and(|at| now >= at) {
-            self.warn_at = Some(now + WARN_INTERVAL);
+        } else if self.next_warning_at.is_some_and(|at| now >= at) {
+            self.next_warning_at = Some(now + WARN_INTERVAL);
             self.actions.extend(
                 self.kill_rounds
                     .is_none()
@@ -194,9 +195,9 @@ impl Watchdog {
         let next = if self.stage == WatchdogStage::Waiting {
             sigkill_at
         } else {
-            self.kill_at().unwrap_or(sigterm_at)
+            self.next_kill_round_at().unwrap_or(sigterm_at)
         };
-        self.warn_at.map_or(next, |at| at.min(next))
+        self.next_warning_at.map_or(next, |at| at.min(next))
     }
 
     /// Returns the next action to execute, if any.
@@ -206,13 +207,13 @@ impl Watchdog {
 
     /// Returns the SIGTERM and SIGKILL deadlines that follow from the lease.
     fn lease_deadlines(&self) -> (TimeSinceBoot, TimeSinceBoot) {
-        let until = self.valid_until;
+        let until = self.lease_valid_until;
         inject_bug!(WatchdogTrustsItsHolder if !until.is_zero(), let until = TimeSinceBoot::MAX);
-        (sigterm_deadline(until, self.ttl), sigkill_deadline(until, self.ttl))
+        (sigterm_deadline(until, self.lease_ttl), sigkill_deadline(until, self.lease_ttl))
     }
 
     /// Returns when the next round of SIGKILL is due.
-    fn kill_at(&self) -> Option<TimeSinceBoot> {
+    fn next_kill_round_at(&self) -> Option<TimeSinceBoot> {
         let first = self.termination.map(|(_, at)| at.min(self.lease_deadlines().1));
         self.kill_rounds.map(|kill_rounds| kill_rounds.next_round_at).or(first)
     }
@@ -262,15 +263,15 @@ impl Watchdog {
         }
         // While the lease is valid, keep waiting for the processes that survived SIGKILL: holding the lease keeps other
         // holders from running alongside them.
-        if now >= self.valid_until {
-            self.report(now);
+        if now >= self.lease_valid_until {
+            self.report_exit(now);
         }
     }
 
-    fn report(&mut self, now: TimeSinceBoot) {
+    fn report_exit(&mut self, now: TimeSinceBoot) {
         // The exit code counts only if the lease is still valid. It may have expired unnoticed while the machine was
         // suspended.
-        let is_in_time = now < self.valid_until;
+        let is_in_time = now < self.lease_valid_until;
         inject_bug!(LateSuccess, let is_in_time = true);
         self.actions.push_back(WatchdogAction::Report(match (self.termination, self.stage) {
             (Some((cause, _)), _) => WatchdogExitMessage::Terminated(cause),
@@ -285,88 +286,100 @@ impl Watchdog {
 mod tests {
     use super::*;
 
-    fn at(seconds: f64) -> TimeSinceBoot {
+    fn at_second(seconds: f64) -> TimeSinceBoot {
         TimeSinceBoot::from_secs_f64(seconds)
     }
 
     /// Returns a running watchdog with a 20 s lease that is valid until second 20.
-    fn started() -> Watchdog {
-        let mut watchdog = Watchdog::new(at(20.), at(20.), false);
-        assert_eq!(actions(&mut watchdog, 0., &[]), [WatchdogAction::Start]);
+    fn started_watchdog() -> Watchdog {
+        let mut watchdog = Watchdog::new(at_second(20.), at_second(20.), false);
+        assert_eq!(actions_after_events(&mut watchdog, 0., &[]), [WatchdogAction::Start]);
         watchdog
     }
 
-    fn actions(watchdog: &mut Watchdog, now: f64, events: &[WatchdogEvent]) -> Vec<WatchdogAction> {
-        events.iter().for_each(|event| watchdog.handle(at(now), *event));
-        watchdog.tick(at(now));
+    fn actions_after_events(
+        watchdog: &mut Watchdog,
+        now: f64,
+        events: &[WatchdogEvent],
+    ) -> Vec<WatchdogAction> {
+        events.iter().for_each(|event| watchdog.handle(at_second(now), *event));
+        watchdog.tick(at_second(now));
         core::iter::from_fn(|| watchdog.poll_action()).collect()
     }
 
     #[test]
     fn sigterm_precedes_sigkill_and_a_late_renewal_cancels_neither() {
-        let mut watchdog = started();
-        assert_eq!(watchdog.next_tick(), at(15.));
+        let mut watchdog = started_watchdog();
+        assert_eq!(watchdog.next_tick(), at_second(15.));
         assert_eq!(
-            actions(&mut watchdog, 15., &[]),
+            actions_after_events(&mut watchdog, 15., &[]),
             [WatchdogAction::Signal(UnixSignal::Terminate), WatchdogAction::ContinueAll]
         );
         assert_eq!(
-            actions(&mut watchdog, 16., &[WatchdogEvent::Message(SupervisorMessage::ValidUntil(at(36.)))]),
+            actions_after_events(
+                &mut watchdog,
+                16.,
+                &[WatchdogEvent::Message(SupervisorMessage::ValidUntil(at_second(36.)))]
+            ),
             []
         );
-        assert_eq!(watchdog.next_tick(), at(19.));
-        assert_eq!(actions(&mut watchdog, 19., &[]), [WatchdogAction::KillAll]);
+        assert_eq!(watchdog.next_tick(), at_second(19.));
+        assert_eq!(actions_after_events(&mut watchdog, 19., &[]), [WatchdogAction::KillAll]);
     }
 
     #[test]
     fn watchdog_that_wakes_after_the_deadline_skips_sigterm() {
-        assert_eq!(actions(&mut started(), 60., &[]), [WatchdogAction::KillAll]);
+        assert_eq!(actions_after_events(&mut started_watchdog(), 60., &[]), [WatchdogAction::KillAll]);
     }
 
     #[test]
     fn command_starts_only_if_the_lease_has_enough_time_left() {
-        let waiting = || Watchdog::new(at(20.), at(20.), false);
-        assert_eq!(actions(&mut waiting(), 16., &[]), []);
+        let waiting = || Watchdog::new(at_second(20.), at_second(20.), false);
+        assert_eq!(actions_after_events(&mut waiting(), 16., &[]), []);
         assert_eq!(
-            actions(&mut waiting(), 16., &[WatchdogEvent::Message(SupervisorMessage::ValidUntil(at(36.)))]),
+            actions_after_events(
+                &mut waiting(),
+                16.,
+                &[WatchdogEvent::Message(SupervisorMessage::ValidUntil(at_second(36.)))]
+            ),
             [WatchdogAction::Start]
         );
         assert_eq!(
-            actions(&mut waiting(), 19., &[]),
+            actions_after_events(&mut waiting(), 19., &[]),
             [WatchdogAction::Report(WatchdogExitMessage::Terminated(TerminationCause::LeaseExpiring))]
         );
     }
 
     #[test]
     fn unkillable_processes_are_reported_and_keep_the_lock_until_expiry() {
-        let mut watchdog = started();
-        actions(&mut watchdog, 0., &[WatchdogEvent::Message(SupervisorMessage::Terminate)]);
-        assert_eq!(actions(&mut watchdog, 10., &[]), [WatchdogAction::KillAll]);
+        let mut watchdog = started_watchdog();
+        actions_after_events(&mut watchdog, 0., &[WatchdogEvent::Message(SupervisorMessage::Terminate)]);
+        assert_eq!(actions_after_events(&mut watchdog, 10., &[]), [WatchdogAction::KillAll]);
         assert_eq!(
-            actions(&mut watchdog, 12., &[]),
+            actions_after_events(&mut watchdog, 12., &[]),
             [WatchdogAction::KillAll, WatchdogAction::Warn(WatchdogWarning::SurvivedKill)]
         );
-        assert_eq!(actions(&mut watchdog, 19., &[]), [WatchdogAction::KillAll]);
+        assert_eq!(actions_after_events(&mut watchdog, 19., &[]), [WatchdogAction::KillAll]);
         assert_eq!(
-            actions(&mut watchdog, 20., &[])[1],
+            actions_after_events(&mut watchdog, 20., &[])[1],
             WatchdogAction::Report(WatchdogExitMessage::Terminated(TerminationCause::Requested))
         );
     }
 
     #[test]
     fn ctrl_c_reaches_the_command_once_and_terminates_its_descendants() {
-        let mut watchdog = started();
+        let mut watchdog = started_watchdog();
         let ctrl_c = WatchdogEvent::Message(SupervisorMessage::Signal {
             signal: UnixSignal::Interrupt,
             is_delivered: true,
         });
-        assert_eq!(actions(&mut watchdog, 1., &[ctrl_c]), []);
+        assert_eq!(actions_after_events(&mut watchdog, 1., &[ctrl_c]), []);
         assert_eq!(
-            actions(&mut watchdog, 2., &[WatchdogEvent::CommandExited(1)]),
+            actions_after_events(&mut watchdog, 2., &[WatchdogEvent::CommandExited(1)]),
             [WatchdogAction::TerminateAll]
         );
         assert_eq!(
-            actions(&mut watchdog, 2., &[WatchdogEvent::AllExited]),
+            actions_after_events(&mut watchdog, 2., &[WatchdogEvent::AllExited]),
             [WatchdogAction::Report(WatchdogExitMessage::Exited(1))]
         );
     }

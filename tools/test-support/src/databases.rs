@@ -23,7 +23,7 @@ pub const NOBODY: u32 = 65534;
 #[derive(Debug)]
 pub struct Databases {
     /// One shell script per database, which executes the SQL on its stdin.
-    scripts: TempDir,
+    scripts_dir: TempDir,
     /// The data directory of the databases.
     data: TempDir,
     postgres: Option<Child>,
@@ -32,26 +32,26 @@ pub struct Databases {
 impl Databases {
     /// Starts the databases that are installed.
     pub fn start() -> Self {
-        let [scripts, data] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let mut databases = Self { scripts, data, postgres: None };
+        let [scripts_dir, data] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let mut databases = Self { scripts_dir, data, postgres: None };
         let data_dir = databases.data_dir().display().to_string();
-        if let Some(sqlite) = find("sqlite3") {
-            databases.add(
+        if let Some(sqlite) = find_program("sqlite3") {
+            databases.add_database(
                 "sqlite",
                 &format!("{} -bail -cmd '.timeout 60000' {data_dir}/sqlite", sqlite.display()),
             );
         }
-        if let Some(postgres) = find("postgres") {
+        if let Some(postgres) = find_program("postgres") {
             databases.postgres = Some(start_postgres(&postgres, databases.data.path()));
             let psql = postgres.with_file_name("psql");
             let flags = "-XqAt -v ON_ERROR_STOP=1 -U postgres";
-            databases.add("postgres", &format!("{} {flags} -h {data_dir}", psql.display()));
+            databases.add_database("postgres", &format!("{} {flags} -h {data_dir}", psql.display()));
             wait_for("PostgreSQL to respond", || databases.try_run("postgres", "SELECT 1;").ok());
         }
         databases
     }
 
-    fn add(&self, name: &str, command: &str) {
+    fn add_database(&self, name: &str, command: &str) {
         fs::write(self.path().join(name), format!("exec {command}")).unwrap();
     }
 
@@ -62,7 +62,7 @@ impl Databases {
 
     /// Returns the directory with one script per database.
     pub fn path(&self) -> &Path {
-        self.scripts.path()
+        self.scripts_dir.path()
     }
 
     /// Returns the names of the available databases.
@@ -104,7 +104,7 @@ impl Drop for Databases {
 }
 
 /// Finds an installed program. Debian installs the PostgreSQL programs in one directory per version.
-pub fn find(program: &str) -> Option<PathBuf> {
+pub fn find_program(program: &str) -> Option<PathBuf> {
     let debian = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
     let debian = debian.map(|version| version.unwrap().path().join("bin"));
     // `/usr/sbin` is not in every user's `PATH`.

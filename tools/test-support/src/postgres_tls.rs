@@ -16,7 +16,7 @@ use rustix::process::geteuid;
 
 use crate::{
     combined_output,
-    databases::{NOBODY, find},
+    databases::{NOBODY, find_program},
     ok, wait_for,
 };
 
@@ -85,7 +85,7 @@ impl Drop for Server {
 /// Asserts that a program verifies the server as each `sslmode` demands. `connect` runs it with a URL and a password
 /// file.
 pub fn assert_tls_modes_are_enforced(connect: impl Fn(&str, &Path) -> Output) {
-    let Some(postgres) = find("postgres") else { return };
+    let Some(postgres) = find_program("postgres") else { return };
     let dir = tempfile::tempdir().unwrap();
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let _server = Server::start(&postgres, dir.path(), port);

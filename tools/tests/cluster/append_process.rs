@@ -19,7 +19,7 @@ use super::{Cluster, WAIT_TIMEOUT};
 #[derive(Clone, Debug)]
 pub(crate) struct Input {
     pub(crate) bytes: Arc<[u8]>,
-    ends: Arc<[usize]>,
+    line_end_offsets: Arc<[usize]>,
 }
 
 impl Input {
@@ -29,16 +29,16 @@ impl Input {
         if ends.last() != Some(&bytes.len()) {
             ends.push(bytes.len());
         }
-        Self { bytes: bytes.into(), ends: ends.into() }
+        Self { bytes: bytes.into(), line_end_offsets: ends.into() }
     }
 
-    pub(crate) fn lines(&self) -> u64 {
-        self.ends.len() as u64
+    pub(crate) fn line_count(&self) -> u64 {
+        self.line_end_offsets.len() as u64
     }
 
     /// Returns the byte offset at which the first `lines` lines end.
-    fn end(&self, lines: u64) -> usize {
-        lines.checked_sub(1).map_or(0, |last| self.ends[last as usize])
+    fn byte_offset_after(&self, lines: u64) -> usize {
+        lines.checked_sub(1).map_or(0, |last| self.line_end_offsets[last as usize])
     }
 }
 
@@ -46,20 +46,20 @@ impl Input {
 #[derive(Debug)]
 pub(crate) struct AppendProcess {
     input: Input,
-    fed: usize,
+    fed_bytes: usize,
     feed: Option<mpsc::Sender<Range<usize>>>,
     feeder: Option<JoinHandle<()>>,
     child: Child,
     acks: mpsc::Receiver<String>,
-    errors: PathBuf,
+    stderr_log: PathBuf,
     /// End offset of the last acknowledged batch.
-    pub(crate) end: u64,
+    pub(crate) acked_end_offset: u64,
 }
 
 impl AppendProcess {
     /// Starts `append` on an input, without feeding it any line yet.
     pub(crate) fn start(cluster: &Cluster, producer: &str, batch: usize, input: &Input) -> Self {
-        let errors = cluster.path("append.err");
+        let stderr_log = cluster.path("append.err");
         let mut child = cluster
             .command(&[
                 "append",
@@ -74,10 +74,10 @@ impl AppendProcess {
             ])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(File::create(&errors).unwrap())
+            .stderr(File::create(&stderr_log).unwrap())
             .spawn()
             .unwrap();
-        let acks = lines_of(child.stdout.take().unwrap());
+        let acks = stdout_line_channel(child.stdout.take().unwrap());
         let mut stdin = child.stdin.take().unwrap();
         let (feed, portions) = mpsc::channel::<Range<usize>>();
         let bytes = Arc::clone(&input.bytes);
@@ -90,23 +90,37 @@ impl AppendProcess {
             }
         });
         let (feed, feeder) = (Some(feed), Some(feeder));
-        Self { input: input.clone(), fed: 0, feed, feeder, child, acks, errors, end: 0 }
+        Self {
+            input: input.clone(),
+            fed_bytes: 0,
+            feed,
+            feeder,
+            child,
+            acks,
+            stderr_log,
+            acked_end_offset: 0,
+        }
     }
 
     /// Feeds the input up to line `lines`.
     pub(crate) fn feed(&mut self, lines: u64) {
-        let end = self.input.end(lines);
-        if end > self.fed {
+        let end = self.input.byte_offset_after(lines);
+        if end > self.fed_bytes {
             let feed = self.feed.as_ref().expect("the input is open until `finish`");
-            feed.send(self.fed..end).expect("the feeder runs until the process is killed");
-            self.fed = end;
+            feed.send(self.fed_bytes..end).expect("the feeder runs until the process is killed");
+            self.fed_bytes = end;
         }
     }
 
     /// Waits until the log is acknowledged up to `end`.
     pub(crate) fn wait_for_offset(&mut self, end: u64) {
-        while self.end < end {
-            assert!(self.next_ack(), "append exited after offset {}: {}", self.end, self.errors());
+        while self.acked_end_offset < end {
+            assert!(
+                self.next_ack(),
+                "append exited after offset {}: {}",
+                self.acked_end_offset,
+                self.stderr_log()
+            );
         }
     }
 
@@ -118,16 +132,20 @@ impl AppendProcess {
             Err(mpsc::RecvTimeoutError::Timeout) => {
                 panic!(
                     "no acknowledgement after offset {} within {WAIT_TIMEOUT:?}: {}",
-                    self.end,
-                    self.errors()
+                    self.acked_end_offset,
+                    self.stderr_log()
                 )
             }
         };
         let ack: Value = serde_json::from_str(&line).unwrap();
         let (first, last) = (ack["first_offset"].as_u64().unwrap(), ack["last_offset"].as_u64().unwrap());
         assert_eq!(last + 1 - first, ack["records"].as_u64().unwrap(), "{ack}");
-        assert!(self.end == 0 || first == self.end, "acknowledged {ack} after offset {}", self.end);
-        self.end = last + 1;
+        assert!(
+            self.acked_end_offset == 0 || first == self.acked_end_offset,
+            "acknowledged {ack} after offset {}",
+            self.acked_end_offset
+        );
+        self.acked_end_offset = last + 1;
         true
     }
 
@@ -135,31 +153,31 @@ impl AppendProcess {
     pub(crate) fn kill(mut self) -> u64 {
         self.child.kill().unwrap();
         while self.next_ack() {}
-        self.end
+        self.acked_end_offset
     }
 
     /// Feeds the rest of the input, and waits for a successful exit. Returns the acknowledged end offset.
     pub(crate) fn finish(mut self) -> u64 {
-        self.feed(self.input.lines());
+        self.feed(self.input.line_count());
         self.feed = None;
         while self.next_ack() {}
         let status = self.child.wait().unwrap();
-        assert!(status.success(), "append: {status}: {}", self.errors());
-        self.end
+        assert!(status.success(), "append: {status}: {}", self.stderr_log());
+        self.acked_end_offset
     }
 
     /// Feeds the rest of the input, and waits for an exit with `code`. Returns stderr.
-    pub(crate) fn fail(mut self, code: i32) -> String {
-        self.feed(self.input.lines());
+    pub(crate) fn expect_failure(mut self, code: i32) -> String {
+        self.feed(self.input.line_count());
         self.feed = None;
         while self.next_ack() {}
         let status = self.child.wait().unwrap();
-        assert_eq!(status.code(), Some(code), "append: {}", self.errors());
-        self.errors()
+        assert_eq!(status.code(), Some(code), "append: {}", self.stderr_log());
+        self.stderr_log()
     }
 
-    fn errors(&self) -> String {
-        fs::read_to_string(&self.errors).unwrap_or_default()
+    fn stderr_log(&self) -> String {
+        fs::read_to_string(&self.stderr_log).unwrap_or_default()
     }
 }
 
@@ -173,7 +191,7 @@ impl Drop for AppendProcess {
 }
 
 /// Forwards the complete lines of a command's stdout to a channel, so that they can be awaited with a timeout.
-fn lines_of(stdout: ChildStdout) -> mpsc::Receiver<String> {
+fn stdout_line_channel(stdout: ChildStdout) -> mpsc::Receiver<String> {
     let (to_test, lines) = mpsc::channel();
     thread::spawn(move || {
         let mut stdout = BufReader::new(stdout);
@@ -190,7 +208,7 @@ fn lines_of(stdout: ChildStdout) -> mpsc::Receiver<String> {
 
 /// Asserts that the whole log equals `expected`.
 pub(crate) fn assert_log_is(cluster: &Cluster, expected: &[u8]) {
-    let tailed = cluster.ok(&["tail", "--from", "start", "-o", "raw"]);
+    let tailed = cluster.run_ok(&["tail", "--from", "start", "-o", "raw"]);
     if tailed != expected {
         let at = tailed.iter().zip(expected).take_while(|(a, b)| a == b).count();
         let (found, wanted) = (tailed.len(), expected.len());

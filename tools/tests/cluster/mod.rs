@@ -35,13 +35,13 @@ pub(crate) fn sequor() -> Command {
 }
 
 /// Returns free addresses for brokers, in the format of `--listen`.
-pub(crate) fn free_listen(brokers: usize) -> String {
+pub(crate) fn free_listen_addresses(brokers: usize) -> String {
     let addresses = free_addresses(brokers).unwrap();
     addresses.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",")
 }
 
 /// Returns the number in the environment variable `name`, or `default` if it is not set. Used to size test workloads.
-pub(crate) fn env_or(name: &str, default: u64) -> u64 {
+pub(crate) fn env_number_or(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
@@ -56,18 +56,18 @@ fn sequor_variables() -> impl Iterator<Item = OsString> {
 }
 
 /// Converts a broker's index, which counts from 0, to its id, which counts from 1.
-fn id(broker: usize) -> BrokerId {
+fn broker_id_at(broker: usize) -> BrokerId {
     BrokerId(broker as u64 + 1)
 }
 
 /// Runs a shell command that `sequor` suggested in its output. The binary under test is first in `PATH`, and has a
 /// short timeout.
-pub(crate) fn paste(line: &str) -> Output {
+pub(crate) fn run_suggested_line(line: &str) -> Output {
     shell(line).env("SEQUOR_REQUEST_TIMEOUT", "100ms").output().unwrap()
 }
 
 /// Runs the command in backticks in `message` that ends with `suffix`, in the directory of the cluster.
-pub(crate) fn advised_command(cluster: &Cluster, message: &str, suffix: &str) -> Output {
+pub(crate) fn run_advised_command(cluster: &Cluster, message: &str, suffix: &str) -> Output {
     let line = message.split('`').find(|line| line.ends_with(suffix)).unwrap_or_else(|| panic!("{message}"));
     shell(line)
         .env("SEQUOR_CONTEXT", cluster.path("made/context.toml"))
@@ -86,7 +86,7 @@ fn shell(line: &str) -> Command {
 }
 
 /// Returns whether the test process ignores a signal, as under `nohup`. The program under test then ignores it too.
-pub(crate) fn is_ignored(number: u32) -> bool {
+pub(crate) fn is_signal_ignored(number: u32) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
     u64::from_str_radix(mask.trim(), 16).unwrap() & 1 << (number - 1) != 0
@@ -98,7 +98,7 @@ pub(crate) fn shell_exit_code(status: ExitStatus) -> Option<i32> {
 }
 
 /// Returns the exit code of a process. Panics if a signal terminated it.
-pub(crate) fn code(output: &Output) -> i32 {
+pub(crate) fn exit_code_of(output: &Output) -> i32 {
     output.status.code().unwrap_or_else(|| panic!("ended by a signal: {output:?}"))
 }
 
@@ -107,13 +107,13 @@ pub(crate) fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-pub(crate) fn send(child: &Child, signal: Signal) {
+pub(crate) fn send_signal(child: &Child, signal: Signal) {
     kill_process(Pid::from_child(child), signal).unwrap();
 }
 
 /// Returns SIGINT, or SIGTERM if the test process ignores SIGINT.
-pub(crate) fn interrupt() -> Signal {
-    if is_ignored(2) { Signal::TERM } else { Signal::INT }
+pub(crate) fn interrupt_signal() -> Signal {
+    if is_signal_ignored(2) { Signal::TERM } else { Signal::INT }
 }
 
 /// Three broker processes, and a temporary directory for the test.
@@ -121,7 +121,7 @@ pub(crate) fn interrupt() -> Signal {
 pub(crate) struct Cluster {
     brokers: LocalCluster,
     /// Number of brokers that were ever created.
-    count: usize,
+    created_broker_count: usize,
     dir: TempDir,
 }
 
@@ -136,7 +136,7 @@ impl Cluster {
     /// Creates a cluster on free ports of `host`, without starting any broker.
     pub(crate) fn create(host: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let listen = free_listen(3).replace("127.0.0.1", host);
+        let listen = free_listen_addresses(3).replace("127.0.0.1", host);
         let init_output = sequor()
             .args(["certs", "init", "--listen", &listen])
             .arg(dir.path().join("made"))
@@ -145,16 +145,16 @@ impl Cluster {
         assert!(init_output.status.success(), "{init_output:?}");
         let mut brokers = LocalCluster::open(&dir.path().join("made")).unwrap();
         brokers.set_program(Path::new(env!("CARGO_BIN_EXE_sequor")));
-        sequor_variables().for_each(|name| brokers.remove_variable(name));
-        Self { brokers, count: 3, dir }
+        sequor_variables().for_each(|name| brokers.remove_env_var(name));
+        Self { brokers, created_broker_count: 3, dir }
     }
 
     /// Activates an injected bug in the brokers that start from now on, or none if `name` is empty.
     #[cfg(sequor_bugs)]
     pub(crate) fn inject_bug(&mut self, name: &str) {
-        self.brokers.set_variable("SEQUOR_BUG".into(), name.into());
+        self.brokers.set_env_var("SEQUOR_BUG".into(), name.into());
         // On a busy machine, resolving the backtrace of an injected panic takes longer than the election timeout.
-        self.brokers.set_variable("RUST_BACKTRACE".into(), "0".into());
+        self.brokers.set_env_var("RUST_BACKTRACE".into(), "0".into());
     }
 
     /// Returns a path in the test's directory.
@@ -164,14 +164,14 @@ impl Cluster {
 
     /// Starts a broker that is not running.
     pub(crate) fn launch(&mut self, broker: usize) {
-        self.brokers.set(id(broker), "segment_bytes", SEGMENT_BYTES.to_string());
-        self.brokers.launch(id(broker)).unwrap();
+        self.brokers.set_config_override(broker_id_at(broker), "segment_bytes", SEGMENT_BYTES.to_string());
+        self.brokers.launch(broker_id_at(broker)).unwrap();
     }
 
     /// Starts the broker that `member add` or `member replace` has created last. It has the next id.
     pub(crate) fn launch_new_member(&mut self) {
-        self.count += 1;
-        let id = self.count;
+        self.created_broker_count += 1;
+        let id = self.created_broker_count;
         for name in [format!("broker-{id}.toml"), format!("broker-{id}.pem"), format!("broker-{id}.key")] {
             fs::rename(self.path(&format!("made/member-{id}/{name}")), self.path(&format!("made/{name}")))
                 .unwrap();
@@ -184,23 +184,23 @@ impl Cluster {
 
     /// Kills a broker with SIGKILL.
     pub(crate) fn kill(&mut self, broker: usize) {
-        self.brokers.kill(id(broker)).unwrap();
+        self.brokers.kill(broker_id_at(broker)).unwrap();
     }
 
     /// Transfers ownership of a running broker's process to the test, which must stop it.
-    pub(crate) fn take(&mut self, broker: usize) -> Child {
-        self.brokers.release(id(broker)).expect("the broker is running")
+    pub(crate) fn take_process(&mut self, broker: usize) -> Child {
+        self.brokers.take_process(broker_id_at(broker)).expect("the broker is running")
     }
 
     /// Kills all brokers with SIGKILL, as simultaneously as possible.
     pub(crate) fn kill_all(&mut self) {
-        let all: Vec<_> = (0..self.count).map(id).collect();
+        let all: Vec<_> = (0..self.created_broker_count).map(broker_id_at).collect();
         self.brokers.kill_all(&all).unwrap();
     }
 
     /// Kills all brokers with SIGKILL, and restarts them in this order while the old processes may still be exiting.
     pub(crate) fn restart_all(&mut self, order: [usize; 3]) {
-        let mut dying = order.map(|broker| self.take(broker));
+        let mut dying = order.map(|broker| self.take_process(broker));
         dying.iter_mut().for_each(|child| child.kill().unwrap());
         order.into_iter().for_each(|broker| self.launch(broker));
         dying.iter_mut().for_each(|child| _ = child.wait().unwrap());
@@ -227,11 +227,11 @@ impl Cluster {
         let _rejected = child.stdin.take().unwrap().write_all(input);
         let output = child.wait_with_output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
-        (code(&output), text(output.stdout), text(output.stderr))
+        (exit_code_of(&output), text(output.stdout), text(output.stderr))
     }
 
     /// Runs a command that must succeed, and returns its stdout.
-    pub(crate) fn ok(&self, args: &[&str]) -> Vec<u8> {
+    pub(crate) fn run_ok(&self, args: &[&str]) -> Vec<u8> {
         let output = self.run(args);
         assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         output.stdout
@@ -242,12 +242,12 @@ impl Cluster {
         // The timeout limits the wait for a dead broker.
         let output = self.run(&["--request-timeout", "1s", "status", "-o", "json"]);
         let status: Value = serde_json::from_slice(&output.stdout)
-            .unwrap_or_else(|error| panic!("{error}: {output:?}\n{}", self.logs()));
+            .unwrap_or_else(|error| panic!("{error}: {output:?}\n{}", self.broker_log_tails()));
         status["brokers"].as_array().unwrap().clone()
     }
 
     /// Waits until a majority follows a leader, and returns the leader's index, counted from 0.
-    pub(crate) fn leader(&self) -> usize {
+    pub(crate) fn wait_for_leader(&self) -> usize {
         let leader = wait_for("a leader", || {
             let status = self.status();
             let leader = status.iter().find(|broker| broker["role"] == "leader")?["id"].as_u64()?;
@@ -295,20 +295,20 @@ impl Cluster {
     }
 
     /// Returns the ends of the brokers' logs, for the message of a failed test.
-    pub(crate) fn logs(&self) -> String {
+    pub(crate) fn broker_log_tails(&self) -> String {
         let log = |id: usize| {
             let text = fs::read_to_string(self.path(&format!("made/broker-{id}.log"))).unwrap_or_default();
             let lines: Vec<_> = text.lines().collect();
             format!("broker {id}:\n{}\n", lines[lines.len().saturating_sub(20)..].join("\n"))
         };
-        (1..=self.count).map(log).collect()
+        (1..=self.created_broker_count).map(log).collect()
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}", self.logs());
+            eprintln!("{}", self.broker_log_tails());
         }
         self.kill_leftover_processes();
     }

@@ -26,11 +26,11 @@ use sequor_wal::{
 };
 use tempfile::TempDir;
 
-use super::cluster::{free_listen, sequor};
+use super::cluster::{free_listen_addresses, sequor};
 
 /// Returns settings with segments so small that a few entries fill one.
-pub(crate) fn small() -> LogSettings {
-    LogSettings { segment_bytes: 8192, block_bytes_max: 4096, alignment: 512, spares: 1 }
+pub(crate) fn small_segment_settings() -> LogSettings {
+    LogSettings { segment_bytes: 8192, block_bytes_max: 4096, alignment: 512, spare_segments: 1 }
 }
 
 /// The directories of a cluster, as `certs init` creates them.
@@ -44,7 +44,7 @@ pub(crate) struct LogBuilder {
     pub(crate) disk: MemoryDisk,
     pub(crate) log: Log,
     pub(crate) term: u64,
-    end: u64,
+    end_offset: u64,
     log_time_ms: u64,
     last_batch: Option<BatchLocation>,
 }
@@ -64,7 +64,7 @@ impl ClusterFixture {
     /// Creates a single-broker cluster on a free port.
     pub(crate) fn single_broker() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let free = free_listen(1);
+        let free = free_listen_addresses(1);
         let output = sequor()
             .args(["certs", "init", "--brokers", "1", "--listen", &free])
             .arg(dir.path().join("made"))
@@ -80,13 +80,13 @@ impl ClusterFixture {
     }
 
     /// Returns the data directory of a broker, counted from 1.
-    pub(crate) fn data(&self, broker: u64) -> PathBuf {
+    pub(crate) fn data_dir(&self, broker: u64) -> PathBuf {
         self.dir.path().join(format!("made/broker-{broker}"))
     }
 
     /// Opens the log of a broker for writing, with any entries that it already has.
-    pub(crate) fn write(&self, broker: u64) -> LogBuilder {
-        let (directory, disk) = (self.data(broker), MemoryDisk::new());
+    pub(crate) fn log_builder(&self, broker: u64) -> LogBuilder {
+        let (directory, disk) = (self.data_dir(broker), MemoryDisk::new());
         for file in fs::read_dir(&directory).unwrap().map(Result::unwrap) {
             disk.replace(file.file_name().to_str().unwrap(), &fs::read(file.path()).unwrap()).unwrap();
         }
@@ -94,8 +94,8 @@ impl ClusterFixture {
         if identity.incarnation.is_none() {
             identity.set_incarnation(&disk, [broker as u8; 16]).unwrap();
         }
-        let log = open(Arc::new(disk.clone()), &identity, small()).unwrap().log;
-        LogBuilder { directory, disk, log, term: 1, end: 0, log_time_ms: 0, last_batch: None }
+        let log = open(Arc::new(disk.clone()), &identity, small_segment_settings()).unwrap().log;
+        LogBuilder { directory, disk, log, term: 1, end_offset: 0, log_time_ms: 0, last_batch: None }
     }
 }
 
@@ -106,7 +106,7 @@ impl LogBuilder {
             fs::remove_file(old_file.unwrap().path()).unwrap();
         }
         for name in self.disk.list().unwrap() {
-            fs::write(self.directory.join(&name), self.disk.image(&name).unwrap()).unwrap();
+            fs::write(self.directory.join(&name), self.disk.file_content(&name).unwrap()).unwrap();
         }
     }
 
@@ -122,67 +122,67 @@ impl LogBuilder {
     }
 
     /// Writes an entry as its own block, and commits all earlier entries.
-    pub(crate) fn put(&mut self, kind: EntryKind, data: impl Into<Bytes>) {
+    pub(crate) fn write_entry(&mut self, kind: EntryKind, data: impl Into<Bytes>) {
         let index = self.log.last_index() + 1;
         // A broker syncs the vote of a term before it writes an entry of that term.
         if self.log.vote().term < self.term {
             self.log.set_vote(Vote { term: self.term, voted_for: 0 });
         }
-        self.log.set_commit(index - 1);
+        self.log.set_commit_index(index - 1);
         self.log.append(vec![Entry { index, term: self.term, kind, data: data.into() }]).unwrap();
         self.sync_all();
     }
 
     /// Writes a sync marker, which commits all entries and proves that they are synced.
     pub(crate) fn write_sync_marker(&mut self) {
-        self.log.set_commit(self.log.last_index());
+        self.log.set_commit_index(self.log.last_index());
         self.log.request_sync_marker();
         self.sync_all();
     }
 
     /// Encodes the next entry with these effects, one millisecond of log time after the previous one. Links each batch
     /// to the previous one.
-    pub(crate) fn data(&mut self, effects: &[EntryEffect]) -> Bytes {
+    pub(crate) fn encode_entry(&mut self, effects: &[EntryEffect]) -> Bytes {
         self.log_time_ms += 1;
         let (mut effects, mut at) = (effects.to_vec(), entry_effects::ENTRY_DATA_HEADER_BYTES as u32);
         for effect in &mut effects {
             let location =
-                BatchLocation { index: self.log.last_index() + 1, at, bytes: effect.bytes() as u32 };
+                BatchLocation { index: self.log.last_index() + 1, at, bytes: effect.encoded_bytes() as u32 };
             at += location.bytes;
             if let EntryEffect::Append(written) = effect {
                 written.assignment.previous = self.last_batch.replace(location);
             }
         }
         entry_effects::encode(
-            EntryDataHeader { level: 1, log_time_ms: self.log_time_ms, wall_ms: 0 },
+            EntryDataHeader { feature_level: 1, log_time_ms: self.log_time_ms, wall_ms: 0 },
             &effects,
         )
     }
 
     /// Opens the producer `p`, whose id is 1.
-    pub(crate) fn open(&mut self) {
+    pub(crate) fn open_producer(&mut self) {
         let op =
             OpenProducerRequest { name: "p".into(), instance: Instance([5; 16]), expected_epoch: Epoch(0) };
         let stamp = AssignedProducerEpoch { id: ProducerId(1), epoch: Epoch(1) };
-        let data = self.data(&[EntryEffect::OpenProducer(LoggedOp { op, assignment: stamp })]);
-        self.put(EntryKind::Normal, data);
+        let data = self.encode_entry(&[EntryEffect::OpenProducer(LoggedOp { op, assignment: stamp })]);
+        self.write_entry(EntryKind::Normal, data);
     }
 
     /// Appends values as the producer `p`, which must be the only writer.
     pub(crate) fn append(&mut self, values: &[&str]) {
         let written = self.append_effect(values);
-        let data = self.data(&[EntryEffect::Append(written)]);
-        self.put(EntryKind::Normal, data);
+        let data = self.encode_entry(&[EntryEffect::Append(written)]);
+        self.write_entry(EntryKind::Normal, data);
     }
 
     /// Returns the effect of an append of `values` with a compressed batch.
     pub(crate) fn compressed_append(&mut self, values: &[String]) -> LoggedOp<AppendOp> {
         let mut builder = BatchBuilder::new().with_codec(CompressionCodec::Lz4);
         values.iter().for_each(|value| builder.push(&Record::new(value.clone())).unwrap());
-        let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(self.end))).unwrap();
+        let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(self.end_offset))).unwrap();
         assert!(batch.is_compressed(), "the batch is compressible");
-        let stamp = Offset(self.end).into();
-        self.end += values.len() as u64;
+        let stamp = Offset(self.end_offset).into();
+        self.end_offset += values.len() as u64;
         LoggedOp { op: AppendOp::new(batch, Sequence(0)), assignment: stamp }
     }
 
@@ -192,20 +192,20 @@ impl LogBuilder {
         for value in values {
             builder.push(&Record::new((*value).to_owned()).with_key(format!("key of {value}"))).unwrap();
         }
-        let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(self.end))).unwrap();
-        let stamp = Offset(self.end).into();
-        self.end += values.len() as u64;
+        let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(self.end_offset))).unwrap();
+        let stamp = Offset(self.end_offset).into();
+        self.end_offset += values.len() as u64;
         LoggedOp { op: AppendOp::new(batch, Sequence(0)), assignment: stamp }
     }
 }
 
 /// Returns the path of a segment.
-pub(crate) fn segment(data: &Path, id: u64) -> PathBuf {
+pub(crate) fn segment_path(data: &Path, id: u64) -> PathBuf {
     data.join(format!("segment-{id:020}"))
 }
 
 /// Flips one bit of a file.
-pub(crate) fn flip(file: &Path, byte: u64, bit: u8) {
+pub(crate) fn flip_bit(file: &Path, byte: u64, bit: u8) {
     let file = OpenOptions::new().read(true).write(true).open(file).unwrap();
     let mut found = [0];
     file.read_exact_at(&mut found, byte).unwrap();

@@ -127,7 +127,7 @@ impl MmapDisk {
     fn map_file(&self, name: &str, file: File) -> io::Result<Arc<dyn FixedSizeFile>> {
         let map = match file.metadata()?.len() {
             0 => Bytes::new(),
-            _ => Bytes::from_owner(map(&file)?),
+            _ => Bytes::from_owner(map_for_reading(&file)?),
         };
         Ok(Arc::new(MmapRegion { name: name.into(), file, map, directory: Arc::clone(&self.directory) }))
     }
@@ -138,7 +138,7 @@ impl MmapDisk {
 }
 
 /// Maps a whole file for reading.
-fn map(file: &File) -> io::Result<Mmap> {
+fn map_for_reading(file: &File) -> io::Result<Mmap> {
     // SAFETY: The directory is locked by this process, which never shortens a mapped file. Files have a fixed length
     // from their creation, and are replaced by a rename, never rewritten. The log reads a range of the map only after
     // the write to that range was synced, and never writes there again. So no slice changes while it is being read.
@@ -189,7 +189,7 @@ fn zero_fill(path: &Path, file: &File, bytes: u64, priority: &IoPriority) -> io:
         while bytes - filled >= FILL_BYTES as u64 && !is_priority_raised() {
             // Pause only if the space is allocated. Otherwise a full disk must be detected quickly.
             if is_reserved {
-                pause(chunk_duration, priority);
+                pause_if_low_priority(chunk_duration, priority);
             }
             let started = Instant::now();
             match direct.write_all_at(&zeros, filled) {
@@ -215,7 +215,7 @@ fn zero_fill(path: &Path, file: &File, bytes: u64, priority: &IoPriority) -> io:
 }
 
 /// Pauses at low priority, so that other writers can use the disk. `chunk_duration` is the duration of the last write.
-fn pause(chunk_duration: Duration, priority: &IoPriority) {
+fn pause_if_low_priority(chunk_duration: Duration, priority: &IoPriority) {
     if !priority.is_high() {
         thread::sleep((chunk_duration * PAUSE_FACTOR).min(PAUSE_MAX));
     }
@@ -259,7 +259,7 @@ impl Disk for MmapDisk {
     fn create(&self, name: &str, bytes: u64, priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
         // Refuse a new segment if it would use the headroom reserved below an OS resource limit. Small files may use
         // that headroom.
-        match RemainingOsResources::now().remaining_segments(bytes) {
+        match RemainingOsResources::measure().remaining_segments(bytes) {
             Some((0, OsResource::Files)) if bytes >= FILL_BYTES as u64 => return Err(Errno::MFILE.into()),
             Some((0, _)) if bytes >= FILL_BYTES as u64 => return Err(Errno::NOMEM.into()),
             _ => {}
@@ -293,7 +293,7 @@ impl Disk for MmapDisk {
 
     fn replace_with(&self, name: &str, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()> {
         let temporary = self.path(&format!("{name}{TEMPORARY_SUFFIX}"));
-        self.reserve.lend_if_full(|| {
+        self.reserve.retry_with_reserve_if_full(|| {
             let replaced = write_file(&temporary, chunks, priority)
                 .and_then(|()| fs::rename(&temporary, self.path(name)));
             // A partial file would take the space that the next attempt needs.
@@ -335,7 +335,7 @@ fn link_count(file: &File) -> io::Result<u64> {
 
 impl MmapRegion {
     /// Returns the part of a range that lies within the file.
-    fn mapped(&self, position: u64, bytes: u64) -> &[u8] {
+    fn mapped_slice(&self, position: u64, bytes: u64) -> &[u8] {
         let clamp = |at: u64| usize::try_from(at.min(self.bytes())).expect("within a map");
         &self.map[clamp(position)..clamp(position.saturating_add(bytes))]
     }
@@ -439,7 +439,7 @@ impl FixedSizeFile for MmapRegion {
     fn load(&self, position: u64, bytes: u64) {
         // A fault on a missing page would read all of `read_ahead_kb` around it. A fault on a page that has been
         // requested only waits for that page.
-        let mapped = self.mapped(position, bytes);
+        let mapped = self.mapped_slice(position, bytes);
         let end = position + mapped.len() as u64;
         let first_page = position - position % PAGE_BYTES as u64;
         for from in (first_page..end).step_by(LOAD_STEP_BYTES) {
@@ -456,7 +456,7 @@ impl FixedSizeFile for MmapRegion {
         let page_bytes = rustix::param::page_size();
         let mut from = position - position % page_bytes as u64;
         let mut flags = [0; PAGES_PER_QUERY];
-        for chunk in self.mapped(from, position - from + bytes).chunks(PAGES_PER_QUERY * page_bytes) {
+        for chunk in self.mapped_slice(from, position - from + bytes).chunks(PAGES_PER_QUERY * page_bytes) {
             let flags = &mut flags[..chunk.len().div_ceil(page_bytes)];
             // SAFETY: The chunk starts at a page boundary of a live map, which the call does not access. `flags` has
             // one byte for each page of the chunk.

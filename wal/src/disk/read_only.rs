@@ -40,7 +40,7 @@ struct Directory {
 #[derive(Debug)]
 struct ReadOnlyRegion {
     name: String,
-    bytes: u64,
+    size_bytes: u64,
     directory: Arc<Directory>,
 }
 
@@ -86,8 +86,8 @@ impl Disk for ReadOnlyDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
         let file = File::open(self.directory.path.join(name))?;
         rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
-        let (name, bytes) = (name.to_owned(), file.metadata()?.len());
-        Ok(Arc::new(ReadOnlyRegion { name, bytes, directory: Arc::clone(&self.directory) }))
+        let (name, size_bytes) = (name.to_owned(), file.metadata()?.len());
+        Ok(Arc::new(ReadOnlyRegion { name, size_bytes, directory: Arc::clone(&self.directory) }))
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Bytes>> {
@@ -113,7 +113,7 @@ impl FixedSizeFile for ReadOnlyRegion {
     }
 
     fn bytes(&self) -> u64 {
-        self.bytes
+        self.size_bytes
     }
 
     fn write_at(&self, _position: u64, _chunks: &[Bytes]) -> io::Result<()> {
@@ -131,7 +131,7 @@ impl FixedSizeFile for ReadOnlyRegion {
     }
 
     fn read_into(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
-        check_range(&self.name, self.bytes, position, into.len() as u64)?;
+        check_range(&self.name, self.size_bytes, position, into.len() as u64)?;
         File::open(self.directory.path.join(&self.name))?.read_exact_at(into, position)
     }
 }

@@ -22,9 +22,9 @@ const ADDRESS_SPACE_RESERVE: u64 = 512 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RemainingOsResources {
     /// Number of file descriptors that can still be opened.
-    files: u64,
+    file_descriptors: u64,
     /// Number of memory maps that can still be created.
-    mappings: u64,
+    memory_maps: u64,
     /// Remaining address space in bytes.
     address_space_bytes: u64,
 }
@@ -33,15 +33,15 @@ impl RemainingOsResources {
     /// Measures the current headroom. A resource that has no limit, or whose usage is not in `/proc`, counts as
     /// unlimited.
     #[must_use]
-    pub fn now() -> Self {
+    pub fn measure() -> Self {
         let left = |limit: Option<u64>, used: Option<u64>| match (limit, used) {
             (Some(limit), Some(used)) => limit.saturating_sub(used),
             _ => u64::MAX,
         };
         Self {
-            files: left(getrlimit(Limit::Nofile).current, files_open()),
-            mappings: left(mappings_max(), mappings()),
-            address_space_bytes: left(getrlimit(Limit::As).current, address_bytes()),
+            file_descriptors: left(getrlimit(Limit::Nofile).current, open_file_count()),
+            memory_maps: left(memory_maps_max(), memory_map_count()),
+            address_space_bytes: left(getrlimit(Limit::As).current, used_address_space_bytes()),
         }
     }
 
@@ -50,8 +50,8 @@ impl RemainingOsResources {
     #[must_use]
     pub fn remaining_segments(&self, bytes: u64) -> Option<(u64, OsResource)> {
         let each = [
-            (self.files, self.files.saturating_sub(FILES_RESERVE), OsResource::Files),
-            (self.mappings, self.mappings.saturating_sub(MAPPINGS_RESERVE), OsResource::Memory),
+            (self.file_descriptors, self.file_descriptors.saturating_sub(FILES_RESERVE), OsResource::Files),
+            (self.memory_maps, self.memory_maps.saturating_sub(MAPPINGS_RESERVE), OsResource::Memory),
             (
                 self.address_space_bytes,
                 self.address_space_bytes.saturating_sub(ADDRESS_SPACE_RESERVE + bytes) / bytes.max(1),
@@ -63,20 +63,20 @@ impl RemainingOsResources {
     }
 }
 
-fn files_open() -> Option<u64> {
+fn open_file_count() -> Option<u64> {
     Some(fs::read_dir("/proc/self/fd").ok()?.count() as u64)
 }
 
-fn mappings() -> Option<u64> {
+fn memory_map_count() -> Option<u64> {
     let maps = fs::read("/proc/self/maps").ok()?;
     Some(maps.iter().filter(|byte| **byte == b'\n').count() as u64)
 }
 
-fn mappings_max() -> Option<u64> {
+fn memory_maps_max() -> Option<u64> {
     fs::read_to_string("/proc/sys/vm/max_map_count").ok()?.trim().parse().ok()
 }
 
-fn address_bytes() -> Option<u64> {
+fn used_address_space_bytes() -> Option<u64> {
     let pages: u64 = fs::read_to_string("/proc/self/statm").ok()?.split(' ').next()?.parse().ok()?;
     Some(pages * rustix::param::page_size() as u64)
 }
@@ -85,18 +85,21 @@ fn address_bytes() -> Option<u64> {
 mod tests {
     use super::*;
 
-    const UNLIMITED: RemainingOsResources =
-        RemainingOsResources { files: u64::MAX, mappings: u64::MAX, address_space_bytes: u64::MAX };
+    const UNLIMITED: RemainingOsResources = RemainingOsResources {
+        file_descriptors: u64::MAX,
+        memory_maps: u64::MAX,
+        address_space_bytes: u64::MAX,
+    };
 
     #[test]
     fn reports_the_resource_that_runs_out_first() {
-        let few_files = RemainingOsResources { files: 100, mappings: 65_530, ..UNLIMITED };
+        let few_files = RemainingOsResources { file_descriptors: 100, memory_maps: 65_530, ..UNLIMITED };
         assert_eq!(few_files.remaining_segments(64 << 20), Some((68, OsResource::Files)));
         let narrow = RemainingOsResources { address_space_bytes: 1 << 30, ..few_files };
         assert_eq!(narrow.remaining_segments(64 << 20), Some((7, OsResource::Memory)));
         assert_eq!(narrow.remaining_segments(8 << 20), Some((63, OsResource::Memory)));
         assert_eq!(
-            RemainingOsResources { files: 3, ..UNLIMITED }.remaining_segments(8 << 20),
+            RemainingOsResources { file_descriptors: 3, ..UNLIMITED }.remaining_segments(8 << 20),
             Some((0, OsResource::Files))
         );
         assert_eq!(UNLIMITED.remaining_segments(8 << 20), None);
@@ -105,7 +108,7 @@ mod tests {
     #[test]
     fn current_process_has_limits_and_headroom() {
         let (segments, _) =
-            RemainingOsResources::now().remaining_segments(8 << 20).expect("Linux limits mappings");
+            RemainingOsResources::measure().remaining_segments(8 << 20).expect("Linux limits mappings");
         assert!(segments > 0);
     }
 }

@@ -18,13 +18,13 @@ pub(super) fn physical_sector_bytes(directory: &Path) -> u32 {
     let device = fs::metadata(directory).map(|metadata| metadata.dev());
     let reported_size = device.ok().and_then(|device| {
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-        reported_size(Path::new(SYSFS_BLOCK), &format!("{major}:{minor}"))
+        reported_sector_bytes(Path::new(SYSFS_BLOCK), &format!("{major}:{minor}"))
     });
     reported_size.unwrap_or(SECTOR_BYTES_MIN)
 }
 
 /// Returns the sector size that the kernel reports for a device, if it is valid.
-fn reported_size(system: &Path, device: &str) -> Option<u32> {
+fn reported_sector_bytes(system: &Path, device: &str) -> Option<u32> {
     let device = system.join(device);
     // A partition has no `queue` directory in sysfs. Its parent directory belongs to the whole disk, which has one.
     let queues = [device.join("queue"), device.join("../queue")];
@@ -49,7 +49,7 @@ mod tests {
         fs::write(disk.join("queue/physical_block_size"), "4096\n").unwrap();
         symlink(&disk, system.path().join("254:0")).unwrap();
         symlink(disk.join("vda1"), system.path().join("254:1")).unwrap();
-        let reported_size = |device| reported_size(system.path(), device);
+        let reported_size = |device| reported_sector_bytes(system.path(), device);
         assert_eq!(
             (reported_size("254:0"), reported_size("254:1"), reported_size("254:2")),
             (Some(4096), Some(4096), None)
@@ -63,7 +63,7 @@ mod tests {
         fs::create_dir_all(&queue).unwrap();
         for nonsense in ["", "0", "256", "4095", "131072", "4 KiB"] {
             fs::write(queue.join("physical_block_size"), nonsense).unwrap();
-            assert_eq!(reported_size(system.path(), "8:0"), None, "{nonsense}");
+            assert_eq!(reported_sector_bytes(system.path(), "8:0"), None, "{nonsense}");
         }
     }
 

@@ -19,14 +19,14 @@ use super::{OsResource, fs_helpers::RESERVE};
 pub(super) struct SpaceReserve {
     path: PathBuf,
     /// The size in bytes that was last reserved. The lock keeps new segments from taking space that is lent out.
-    bytes: Mutex<u64>,
+    reserved_bytes: Mutex<u64>,
 }
 
 impl SpaceReserve {
     /// Adopts the reserve file of a directory, if it has one.
     pub(super) fn new(directory: &Path) -> Self {
         let path = directory.join(RESERVE);
-        Self { bytes: Mutex::new(path.metadata().map_or(0, |file| file.len())), path }
+        Self { reserved_bytes: Mutex::new(path.metadata().map_or(0, |file| file.len())), path }
     }
 
     /// Changes the size of the reserve. After an error, the reserve is as large as before.
@@ -46,7 +46,7 @@ impl SpaceReserve {
     }
 
     /// Runs `write`. If the disk is full, frees the reserve and runs it again.
-    pub(super) fn lend_if_full(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    pub(super) fn retry_with_reserve_if_full(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
         match write() {
             Err(error) if OsResource::from_error(&error) == Some(OsResource::Disk) => {}
             result => return result,
@@ -61,7 +61,7 @@ impl SpaceReserve {
     }
 
     fn lock(&self) -> MutexGuard<'_, u64> {
-        self.bytes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reserved_bytes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn allocate(&self, bytes: u64) -> io::Result<()> {

@@ -22,7 +22,7 @@ impl VirtualSubdirectory {
         Self { disk, prefix }
     }
 
-    fn name(&self, name: &str) -> String {
+    fn prefixed_name(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
 }
@@ -34,19 +34,19 @@ impl Disk for VirtualSubdirectory {
     }
 
     fn create(&self, name: &str, bytes: u64, _: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
-        self.disk.create(&self.name(name), bytes, &IoPriority::bulk())
+        self.disk.create(&self.prefixed_name(name), bytes, &IoPriority::bulk())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
-        self.disk.open(&self.name(name))
+        self.disk.open(&self.prefixed_name(name))
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Bytes>> {
-        self.disk.read(&self.name(name))
+        self.disk.read(&self.prefixed_name(name))
     }
 
     fn replace_with(&self, name: &str, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()> {
-        self.disk.replace_with(&self.name(name), chunks, priority)
+        self.disk.replace_with(&self.prefixed_name(name), chunks, priority)
     }
 
     fn sector_bytes(&self) -> u32 {
@@ -54,10 +54,10 @@ impl Disk for VirtualSubdirectory {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.disk.rename(&self.name(from), &self.name(to))
+        self.disk.rename(&self.prefixed_name(from), &self.prefixed_name(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.disk.remove(&self.name(name))
+        self.disk.remove(&self.prefixed_name(name))
     }
 }

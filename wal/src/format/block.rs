@@ -19,8 +19,8 @@
 //!
 //! The log writes a block only after the sync of the previous block has returned, so the presence of a block proves
 //! that all earlier blocks were durable. A block without entries proves this too, and is called a sync marker.
-//! `durable` is the highest index that this broker had synced when it wrote the block. `commit` is never above
-//! `durable`.
+//! `durable_index` is the highest index that this broker had synced when it wrote the block. `commit_index` is never above
+//! `durable_index`.
 //!
 //! `crc` is the CRC32 of the salt (incarnation, segment and position), the first 60 bytes, and the entries. The salt
 //! makes the checksum fail for a block from another disk, file or position, and for a payload that only looks like a
@@ -67,28 +67,28 @@ pub enum BlockKind {
 pub(crate) struct BlockHeader {
     pub(crate) kind: BlockKind,
     /// Number of entries; 0 in a sync marker.
-    pub(crate) entries: u32,
+    pub(crate) entry_count: u32,
     /// Total size of the encoded entries in bytes.
-    pub(crate) length: u32,
+    pub(crate) entries_bytes: u32,
     /// Id of the segment that holds the block.
-    pub(crate) segment: u64,
+    pub(crate) segment_id: u64,
     /// Index of the first entry. In a sync marker, the index of the next entry to be appended.
     pub(crate) first_index: Index,
     /// Term of the entry at `first_index - 1`.
     pub(crate) prev_term: Term,
     /// Chained checksum of the entry at `first_index - 1`.
-    pub(crate) prev_chain: u32,
+    pub(crate) prev_chained_crc: u32,
     /// Highest index synced when the block was written.
-    pub(crate) durable: Index,
+    pub(crate) durable_index: Index,
     /// The lower of the commit index and the highest synced index when the block was written.
-    pub(crate) commit: Index,
+    pub(crate) commit_index: Index,
 }
 
 /// The location of a block, which is mixed into its checksum.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChecksumSalt {
     pub(crate) incarnation: [u8; 16],
-    pub(crate) segment: u64,
+    pub(crate) segment_id: u64,
     /// Byte offset in the segment.
     pub(crate) position: u64,
 }
@@ -105,7 +105,7 @@ pub(crate) struct FormatMismatch {
 pub(crate) struct Block {
     pub(crate) header: BlockHeader,
     /// The id of the block's last entry. For a sync marker, the id of the entry that precedes the block.
-    pub(crate) last: EntryId,
+    pub(crate) last_entry: EntryId,
     /// The index and term of each entry that starts a new term.
     pub(crate) term_starts: Vec<(Index, Term)>,
 }
@@ -113,12 +113,12 @@ pub(crate) struct Block {
 impl BlockHeader {
     /// Returns the id of the entry that precedes the block.
     pub(crate) fn predecessor(&self) -> EntryId {
-        EntryId { index: self.first_index - 1, term: self.prev_term, chain: self.prev_chain }
+        EntryId { index: self.first_index - 1, term: self.prev_term, chained_crc: self.prev_chained_crc }
     }
 
     /// Returns the size of the header and the entries in bytes, without padding.
-    pub(crate) fn bytes(&self) -> u64 {
-        HEADER_BYTES as u64 + u64::from(self.length)
+    pub(crate) fn unpadded_bytes(&self) -> u64 {
+        HEADER_BYTES as u64 + u64::from(self.entries_bytes)
     }
 
     fn encode(&self, into: &mut BytesMut) {
@@ -126,14 +126,14 @@ impl BlockHeader {
         into.put_u8(FORMAT);
         into.put_u8(self.kind as u8);
         into.put_u16_le(0);
-        into.put_u32_le(self.entries);
-        into.put_u32_le(self.length);
-        into.put_u64_le(self.segment);
+        into.put_u32_le(self.entry_count);
+        into.put_u32_le(self.entries_bytes);
+        into.put_u64_le(self.segment_id);
         into.put_u64_le(self.first_index);
         into.put_u64_le(self.prev_term);
-        into.put_u64_le(self.durable);
-        into.put_u64_le(self.commit);
-        into.put_u32_le(self.prev_chain);
+        into.put_u64_le(self.durable_index);
+        into.put_u64_le(self.commit_index);
+        into.put_u32_le(self.prev_chained_crc);
     }
 
     /// Decodes a header and validates its fields, but not the checksum. `remaining` is the number of bytes left in the
@@ -157,24 +157,28 @@ impl BlockHeader {
         };
         let header = Self {
             kind: reason,
-            entries: u32_at(from, 8),
-            length: u32_at(from, 12),
-            segment: u64_at(from, 16),
+            entry_count: u32_at(from, 8),
+            entries_bytes: u32_at(from, 12),
+            segment_id: u64_at(from, 16),
             first_index: u64_at(from, 24),
             prev_term: u64_at(from, 32),
-            durable: u64_at(from, 40),
-            commit: u64_at(from, 48),
-            prev_chain: u32_at(from, 56),
+            durable_index: u64_at(from, 40),
+            commit_index: u64_at(from, 48),
+            prev_chained_crc: u32_at(from, 56),
         };
-        if header.bytes() > remaining {
-            return Err(FormatMismatch::new(format!("a block of at most {remaining} bytes"), header.bytes()));
+        if header.unpadded_bytes() > remaining {
+            return Err(FormatMismatch::new(
+                format!("a block of at most {remaining} bytes"),
+                header.unpadded_bytes(),
+            ));
         }
-        if header.commit > header.durable || header.durable >= header.first_index {
-            let found = format!("{}, {} and {}", header.commit, header.durable, header.first_index);
+        if header.commit_index > header.durable_index || header.durable_index >= header.first_index {
+            let found =
+                format!("{}, {} and {}", header.commit_index, header.durable_index, header.first_index);
             return Err(FormatMismatch::new("commit <= durable < first index", found));
         }
-        if header.first_index.checked_add(header.entries.into()).is_none() {
-            let found = format!("{} entries from {} on", header.entries, header.first_index);
+        if header.first_index.checked_add(header.entry_count.into()).is_none() {
+            let found = format!("{} entries from {} on", header.entry_count, header.first_index);
             return Err(FormatMismatch::new("entries whose indexes fit 64 bits", found));
         }
         Ok(header)
@@ -182,10 +186,10 @@ impl BlockHeader {
 }
 
 impl ChecksumSalt {
-    fn checksum(&self) -> crc32fast::Hasher {
+    fn salted_hasher(&self) -> crc32fast::Hasher {
         let mut crc = crc32fast::Hasher::new();
         crc.update(&self.incarnation);
-        crc.update(&self.segment.to_le_bytes());
+        crc.update(&self.segment_id.to_le_bytes());
         crc.update(&self.position.to_le_bytes());
         crc
     }
@@ -207,12 +211,12 @@ pub(crate) fn encode(
 ) -> Vec<Bytes> {
     let mut heads = BytesMut::with_capacity(HEADER_BYTES + entries.len() * ENTRY_HEADER_BYTES);
     header.encode(&mut heads);
-    let mut crc = salt.checksum();
+    let mut crc = salt.salted_hasher();
     crc.update(&heads);
     heads.put_u32_le(0);
     for (entry, chain) in entries {
         let at = heads.len();
-        entry::EntryHeader::of(entry, *chain).encode(&mut heads);
+        entry::EntryHeader::for_entry(entry, *chain).encode(&mut heads);
         crc.update(&heads[at..]);
         crc.update(&entry.data);
     }
@@ -230,8 +234,8 @@ pub(crate) fn encode(
             from = to;
         }
     }
-    let padding =
-        usize::try_from(align_up(header.bytes(), alignment) - header.bytes()).expect("below the alignment");
+    let padding = usize::try_from(align_up(header.unpadded_bytes(), alignment) - header.unpadded_bytes())
+        .expect("below the alignment");
     chunks.push(heads.slice(from..to));
     chunks.push(Bytes::from_static(&PADDING[..padding]));
     chunks.retain(|chunk| !chunk.is_empty());
@@ -254,11 +258,14 @@ pub(crate) fn read(from: &[u8], salt: &ChecksumSalt) -> Result<Block, FormatMism
         return Err(FormatMismatch::new("a block", format!("{} bytes", from.len())));
     };
     let header = BlockHeader::decode(head, from.len() as u64)?;
-    if header.segment != salt.segment {
-        return Err(FormatMismatch::new(format!("a block of segment {}", salt.segment), header.segment));
+    if header.segment_id != salt.segment_id {
+        return Err(FormatMismatch::new(
+            format!("a block of segment {}", salt.segment_id),
+            header.segment_id,
+        ));
     }
-    let body = &from[HEADER_BYTES..HEADER_BYTES + header.length as usize];
-    let mut crc = salt.checksum();
+    let body = &from[HEADER_BYTES..HEADER_BYTES + header.entries_bytes as usize];
+    let mut crc = salt.salted_hasher();
     crc.update(&head[..CRC_OFFSET]);
     crc.update(body);
     let (stored, computed) = (u32_at(head, CRC_OFFSET), crc.finalize());
@@ -273,37 +280,39 @@ pub(crate) fn read(from: &[u8], salt: &ChecksumSalt) -> Result<Block, FormatMism
 /// Decodes the entries of a block with a valid checksum. Verifies that indexes are contiguous, terms never decrease and
 /// the checksum chain is unbroken.
 fn read_entries(header: BlockHeader, mut body: &[u8]) -> Result<Block, FormatMismatch> {
-    let mut block = Block { header, last: header.predecessor(), term_starts: Vec::new() };
-    for _ in 0..header.entries {
+    let mut block = Block { header, last_entry: header.predecessor(), term_starts: Vec::new() };
+    for _ in 0..header.entry_count {
         let Some(head) =
             entry::EntryHeader::decode(body).filter(|head| head.encoded_bytes() <= body.len() as u64)
         else {
             return Err(FormatMismatch::new(
-                format!("entry {}", block.last.index + 1),
+                format!("entry {}", block.last_entry.index + 1),
                 "no entry of this format",
             ));
         };
-        let (whole, rest) = body.split_at(ENTRY_HEADER_BYTES + head.length as usize);
+        let (whole, rest) = body.split_at(ENTRY_HEADER_BYTES + head.payload_bytes as usize);
         body = rest;
-        if head.index != block.last.index + 1 || head.term < block.last.term {
-            let expected = format!("entry {} of term {} or later", block.last.index + 1, block.last.term);
+        if head.index != block.last_entry.index + 1 || head.term < block.last_entry.term {
+            let expected =
+                format!("entry {} of term {} or later", block.last_entry.index + 1, block.last_entry.term);
             return Err(FormatMismatch::new(expected, format!("entry {} of term {}", head.index, head.term)));
         }
-        let computed = entry::chain_of(block.last.chain, &head, &whole[ENTRY_HEADER_BYTES..]);
-        inject_bug!(TornBlockAccepted, let computed = head.chain);
-        if head.chain != computed {
-            let expected = format!("entry {} with chain {:#010x}", head.index, head.chain);
+        let computed =
+            entry::chained_crc_from_header(block.last_entry.chained_crc, &head, &whole[ENTRY_HEADER_BYTES..]);
+        inject_bug!(TornBlockAccepted, let computed = head.chained_crc);
+        if head.chained_crc != computed {
+            let expected = format!("entry {} with chain {:#010x}", head.index, head.chained_crc);
             return Err(FormatMismatch::new(expected, format!("{computed:#010x}")));
         }
-        if head.term > block.last.term {
+        if head.term > block.last_entry.term {
             block.term_starts.push((head.index, head.term));
         }
-        block.last = EntryId { index: head.index, term: head.term, chain: head.chain };
+        block.last_entry = EntryId { index: head.index, term: head.term, chained_crc: head.chained_crc };
     }
     match body.len() {
         0 => Ok(block),
         left => Err(FormatMismatch::new(
-            format!("{} entries in {} bytes", header.entries, header.length),
+            format!("{} entries in {} bytes", header.entry_count, header.entries_bytes),
             format!("{left} more bytes"),
         )),
     }
@@ -319,10 +328,10 @@ mod tests {
     use super::*;
     use crate::EntryKind;
 
-    const SALT: ChecksumSalt = ChecksumSalt { incarnation: [7; 16], segment: 3, position: 512 };
+    const SALT: ChecksumSalt = ChecksumSalt { incarnation: [7; 16], segment_id: 3, position: 512 };
 
-    fn sample() -> (BlockHeader, Vec<(Entry, u32)>) {
-        let start = EntryId { index: 4, term: 2, chain: 99 };
+    fn sample_block() -> (BlockHeader, Vec<(Entry, u32)>) {
+        let start = EntryId { index: 4, term: 2, chained_crc: 99 };
         let mut last = start;
         let mut entries = Vec::new();
         for (term, data) in [(2, &b"five"[..]), (3, b""), (3, b"seven")] {
@@ -332,45 +341,45 @@ mod tests {
                 kind: EntryKind::Normal,
                 data: Bytes::from_static(data),
             };
-            last = last.advance(&entry);
-            entries.push((entry, last.chain));
+            last = last.successor(&entry);
+            entries.push((entry, last.chained_crc));
         }
         let length: usize = entries.iter().map(|(entry, _)| entry.encoded_bytes()).sum();
         let header = BlockHeader {
             kind: BlockKind::Roll,
-            entries: 3,
-            length: u32::try_from(length).unwrap(),
-            segment: 3,
+            entry_count: 3,
+            entries_bytes: u32::try_from(length).unwrap(),
+            segment_id: 3,
             first_index: 5,
             prev_term: start.term,
-            prev_chain: start.chain,
-            durable: 4,
-            commit: 2,
+            prev_chained_crc: start.chained_crc,
+            durable_index: 4,
+            commit_index: 2,
         };
         (header, entries)
     }
 
     #[test]
     fn block_encoding_round_trips() {
-        let (header, entries) = sample();
+        let (header, entries) = sample_block();
         let bytes = encode(&header, &SALT, &entries, 512).concat();
         assert_eq!(bytes.len(), 512);
         let block = read(&bytes, &SALT).unwrap();
         assert_eq!(block.header, header);
-        assert_eq!(block.last, EntryId { index: 7, term: 3, chain: entries[2].1 });
+        assert_eq!(block.last_entry, EntryId { index: 7, term: 3, chained_crc: entries[2].1 });
         assert_eq!(block.term_starts, [(6, 3)]);
     }
 
     #[test]
     fn encoding_does_not_copy_entry_data() {
-        let (header, entries) = sample();
+        let (header, entries) = sample_block();
         let chunks = encode(&header, &SALT, &entries, 512);
         assert!(chunks.iter().any(|chunk| chunk.as_ptr() == entries[2].0.data.as_ptr()));
     }
 
     #[test]
     fn indexes_that_overflow_u64_are_rejected() {
-        let (header, _) = sample();
+        let (header, _) = sample_block();
         for (first_index, fits) in [(u64::MAX - 3, true), (u64::MAX - 2, false), (u64::MAX, false)] {
             let mut bytes = BytesMut::new();
             BlockHeader { first_index, ..header }.encode(&mut bytes);
@@ -382,11 +391,11 @@ mod tests {
 
     #[test]
     fn block_at_wrong_location_is_rejected() {
-        let (header, entries) = sample();
+        let (header, entries) = sample_block();
         let bytes = encode(&header, &SALT, &entries, 512).concat();
         for other in [
             ChecksumSalt { position: 1024, ..SALT },
-            ChecksumSalt { segment: 4, ..SALT },
+            ChecksumSalt { segment_id: 4, ..SALT },
             ChecksumSalt { incarnation: [8; 16], ..SALT },
         ] {
             assert!(read(&bytes, &other).is_err());
@@ -395,9 +404,9 @@ mod tests {
 
     #[test]
     fn every_bit_flip_before_the_padding_is_detected() {
-        let (header, entries) = sample();
+        let (header, entries) = sample_block();
         let bytes = encode(&header, &SALT, &entries, 512).concat();
-        for bit in 0..header.bytes() * 8 {
+        for bit in 0..header.unpadded_bytes() * 8 {
             let mut corrupted = bytes.clone();
             corrupted[usize::try_from(bit / 8).unwrap()] ^= 1 << (bit % 8);
             assert!(read(&corrupted, &SALT).is_err(), "bit {bit}");

@@ -29,7 +29,7 @@ pub struct Checkpoint {
     /// Term of the last included entry.
     pub term: Term,
     /// Chained checksum of the last included entry.
-    pub chain: u32,
+    pub chained_crc: u32,
     /// The serialized state machine. No section may have the id `u32::MAX`, which is reserved for the log position.
     pub sections: Vec<FileSection>,
 }
@@ -53,13 +53,13 @@ pub enum CheckpointError {
 impl Checkpoint {
     /// Returns the position of the last entry that the state includes.
     #[must_use]
-    pub fn position(&self) -> EntryId {
-        EntryId { index: self.index, term: self.term, chain: self.chain }
+    pub fn last_entry(&self) -> EntryId {
+        EntryId { index: self.index, term: self.term, chained_crc: self.chained_crc }
     }
 
     /// Returns the total size of the sections in bytes.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub fn section_bytes(&self) -> u64 {
         self.sections.iter().map(|section| section.len() as u64).sum()
     }
 
@@ -79,7 +79,7 @@ impl Checkpoint {
         let mut position = BytesMut::with_capacity(POSITION_BYTES);
         position.put_u64_le(self.index);
         position.put_u64_le(self.term);
-        position.put_u32_le(self.chain);
+        position.put_u32_le(self.chained_crc);
         let mut sections = vec![FileSection::new(POSITION_SECTION, position)];
         sections.extend(self.sections.iter().cloned());
         Ok(MultiSectionFile { sections }.save(disk, &file_name(self.index), priority)?)
@@ -114,7 +114,7 @@ impl Checkpoint {
             name: "the data directory".into(),
             source,
         })?;
-        let mut all: Vec<Index> = indexes(&names).collect();
+        let mut all: Vec<Index> = indexes_in_file_names(&names).collect();
         all.sort_unstable_by(|one, other| other.cmp(one));
         Ok(all)
     }
@@ -169,21 +169,21 @@ impl Checkpoint {
         let position = position.filter(|content| u64_at(content, 0) == index);
         let Some(position) = position else { return Err(CheckpointError::NoPosition { name }) };
         file.sections.retain(|section| section.id != POSITION_SECTION);
-        let (term, chain) = (u64_at(&position, 8), u32_at(&position, 16));
-        Ok(Self { index, term, chain, sections: file.sections })
+        let (term, chained_crc) = (u64_at(&position, 8), u32_at(&position, 16));
+        Ok(Self { index, term, chained_crc, sections: file.sections })
     }
 }
 
 /// Returns the checkpoint indexes that occur in these file names.
-pub(crate) fn indexes(names: &[String]) -> impl Iterator<Item = Index> {
-    names.iter().filter_map(|name| file_index(name))
+pub(crate) fn indexes_in_file_names(names: &[String]) -> impl Iterator<Item = Index> {
+    names.iter().filter_map(|name| parse_file_name(name))
 }
 
 pub(crate) fn file_name(index: Index) -> String {
     format!("{PREFIX}{index:020}")
 }
 
-pub(crate) fn file_index(name: &str) -> Option<Index> {
+pub(crate) fn parse_file_name(name: &str) -> Option<Index> {
     let digits = name.strip_prefix(PREFIX)?;
     (digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit())).then(|| digits.parse().ok())?
 }

@@ -3,13 +3,13 @@
 //! ```text
 //!   0        4      5       6        8           16         24        28
 //!   | length | kind | flags | zero   | index     | term     | chain   | data …
-//!   | u32    | u8   | u8    | u16    | u64       | u64      | u32     | `length` bytes
+//!   | u32    | u8   | u8    | u16    | u64       | u64      | u32     | `payload_bytes` bytes
 //! ```
 //!
 //! All integers are little endian. `flags` and `zero` are 0 in this format. An entry with other values is corrupt or
 //! has a newer format, and the broker does not serve it.
 //!
-//! `chain` is a chained checksum that covers the entry and all entries before it: `chain(i) = CRC32(chain(i-1), index,
+//! `chained_crc` is a chained checksum that covers the entry and all entries before it: `chain(i) = CRC32(chain(i-1), index,
 //! term, kind, data)`, and `chain(0) = CRC32(cluster id)`. If two brokers have the same chained checksum at an index,
 //! their logs are identical up to that index. It also detects an intact entry in the wrong location, for example after
 //! a stale or misdirected write, which a per-entry checksum would miss.
@@ -74,7 +74,7 @@ pub struct EntryId {
     /// Term of the entry.
     pub term: Term,
     /// The chained checksum up to and including this entry.
-    pub chain: u32,
+    pub chained_crc: u32,
 }
 
 impl EntryId {
@@ -82,41 +82,41 @@ impl EntryId {
     /// chained checksum covers the true term.
     #[must_use]
     pub fn is_same_entry(self, other: Self) -> bool {
-        self.index == other.index && self.chain == other.chain
+        self.index == other.index && self.chained_crc == other.chained_crc
     }
 
     /// Returns the id of index 0, the position before the first entry of a cluster's log.
     #[must_use]
-    pub fn start(cluster: &[u8; 16]) -> Self {
-        Self { index: 0, term: 0, chain: chain_start(cluster) }
+    pub fn before_first_entry(cluster: &[u8; 16]) -> Self {
+        Self { index: 0, term: 0, chained_crc: initial_chained_crc(cluster) }
     }
 
     /// Returns the id of `entry`, which must directly follow the entry that `self` identifies.
     #[must_use]
-    pub fn advance(self, entry: &Entry) -> Self {
-        Self { index: entry.index, term: entry.term, chain: chain(self.chain, entry) }
+    pub fn successor(self, entry: &Entry) -> Self {
+        Self { index: entry.index, term: entry.term, chained_crc: entry_chained_crc(self.chained_crc, entry) }
     }
 }
 
 /// Computes the chained checksum of `entry` from the chained checksum of the previous entry.
 #[must_use]
-pub fn chain(previous: u32, entry: &Entry) -> u32 {
-    chain_link(previous, entry.index, entry.term, entry.kind, &entry.data)
+pub fn entry_chained_crc(previous: u32, entry: &Entry) -> u32 {
+    chained_crc_from_fields(previous, entry.index, entry.term, entry.kind, &entry.data)
 }
 
 /// Returns the chained checksum at index 0. It depends on the cluster id, so the logs of different clusters never
 /// match.
 #[must_use]
-pub fn chain_start(cluster: &[u8; 16]) -> u32 {
+pub fn initial_chained_crc(cluster: &[u8; 16]) -> u32 {
     crc32fast::hash(cluster)
 }
 
 /// Computes the chained checksum of the entry with this header and data. Ignores the checksum stored in the header.
-pub(crate) fn chain_of(previous: u32, header: &EntryHeader, data: &[u8]) -> u32 {
-    chain_link(previous, header.index, header.term, header.kind, data)
+pub(crate) fn chained_crc_from_header(previous: u32, header: &EntryHeader, data: &[u8]) -> u32 {
+    chained_crc_from_fields(previous, header.index, header.term, header.kind, data)
 }
 
-fn chain_link(previous: u32, index: Index, term: Term, kind: EntryKind, data: &[u8]) -> u32 {
+fn chained_crc_from_fields(previous: u32, index: Index, term: Term, kind: EntryKind, data: &[u8]) -> u32 {
     let mut fixed = [0; 21];
     fixed[..4].copy_from_slice(&previous.to_le_bytes());
     fixed[4..12].copy_from_slice(&index.to_le_bytes());
@@ -132,29 +132,29 @@ fn chain_link(previous: u32, index: Index, term: Term, kind: EntryKind, data: &[
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryHeader {
     /// Size of the payload in bytes.
-    pub(crate) length: u32,
+    pub(crate) payload_bytes: u32,
     pub(crate) kind: EntryKind,
     pub(crate) index: Index,
     pub(crate) term: Term,
-    pub(crate) chain: u32,
+    pub(crate) chained_crc: u32,
 }
 
 impl EntryHeader {
-    /// Builds the header of `entry`, whose chained checksum is `chain`.
-    pub(crate) fn of(entry: &Entry, chain: u32) -> Self {
-        let length = u32::try_from(entry.data.len())
+    /// Builds the header of `entry`, whose chained checksum is `chained_crc`.
+    pub(crate) fn for_entry(entry: &Entry, chained_crc: u32) -> Self {
+        let payload_bytes = u32::try_from(entry.data.len())
             .expect("append limits an entry to a block, and a block's length fits in u32");
-        Self { length, kind: entry.kind, index: entry.index, term: entry.term, chain }
+        Self { payload_bytes, kind: entry.kind, index: entry.index, term: entry.term, chained_crc }
     }
 
     pub(crate) fn encode(&self, into: &mut impl BufMut) {
-        into.put_u32_le(self.length);
+        into.put_u32_le(self.payload_bytes);
         into.put_u8(self.kind as u8);
         into.put_u8(0);
         into.put_u16_le(0);
         into.put_u64_le(self.index);
         into.put_u64_le(self.term);
-        into.put_u32_le(self.chain);
+        into.put_u32_le(self.chained_crc);
     }
 
     /// Decodes a header. Returns `None` if the bytes are not an entry header of this format. The caller must still
@@ -165,17 +165,17 @@ impl EntryHeader {
             return None;
         }
         Some(Self {
-            length: u32_at(from, 0),
+            payload_bytes: u32_at(from, 0),
             kind: EntryKind::from_byte(from[4])?,
             index: u64_at(from, 8),
             term: u64_at(from, 16),
-            chain: u32_at(from, 24),
+            chained_crc: u32_at(from, 24),
         })
     }
 
     /// Returns the encoded size of the entry in bytes, including its payload.
     pub(crate) fn encoded_bytes(&self) -> u64 {
-        ENTRY_HEADER_BYTES as u64 + u64::from(self.length)
+        ENTRY_HEADER_BYTES as u64 + u64::from(self.payload_bytes)
     }
 }
 
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn header_encoding_round_trips() {
-        let header = EntryHeader::of(&entry(7, b"seven"), 0xAABB_CCDD);
+        let header = EntryHeader::for_entry(&entry(7, b"seven"), 0xAABB_CCDD);
         let mut bytes = Vec::new();
         header.encode(&mut bytes);
         assert_eq!(bytes.len(), ENTRY_HEADER_BYTES);
@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn header_with_unknown_kind_or_flags_is_rejected() {
         let mut bytes = Vec::new();
-        EntryHeader::of(&entry(7, b""), 1).encode(&mut bytes);
+        EntryHeader::for_entry(&entry(7, b""), 1).encode(&mut bytes);
         for (at, value) in [(4, 0), (4, 3), (5, 1), (6, 1), (7, 1)] {
             let mut changed = bytes.clone();
             changed[at] = value;
@@ -224,11 +224,11 @@ mod tests {
     #[test]
     fn chained_checksum_covers_every_field_and_previous_entries() {
         let one = entry(1, b"a");
-        let base = chain(5, &one);
-        assert_ne!(base, chain(6, &one));
-        assert_ne!(base, chain(5, &Entry { index: 2, ..one.clone() }));
-        assert_ne!(base, chain(5, &Entry { term: 4, ..one.clone() }));
-        assert_ne!(base, chain(5, &Entry { kind: EntryKind::ConfChange, ..one.clone() }));
-        assert_ne!(base, chain(5, &entry(1, b"b")));
+        let base = entry_chained_crc(5, &one);
+        assert_ne!(base, entry_chained_crc(6, &one));
+        assert_ne!(base, entry_chained_crc(5, &Entry { index: 2, ..one.clone() }));
+        assert_ne!(base, entry_chained_crc(5, &Entry { term: 4, ..one.clone() }));
+        assert_ne!(base, entry_chained_crc(5, &Entry { kind: EntryKind::ConfChange, ..one.clone() }));
+        assert_ne!(base, entry_chained_crc(5, &entry(1, b"b")));
     }
 }

@@ -47,7 +47,7 @@ pub(crate) struct ActiveSegment {
     pub(crate) handle: Arc<dyn FixedSizeFile>,
     pub(crate) header: SegmentHeader,
     /// Byte offset of the next block.
-    pub(crate) position: u64,
+    pub(crate) write_position: u64,
 }
 
 /// The header at the start of a segment file.
@@ -56,9 +56,9 @@ pub(crate) struct SegmentHeader {
     /// Block alignment in bytes, a power of two.
     pub(crate) alignment: u32,
     /// Id of the segment. The name of the file has the same id.
-    pub(crate) segment: u64,
+    pub(crate) segment_id: u64,
     /// Length of the file in bytes.
-    pub(crate) bytes: u64,
+    pub(crate) file_bytes: u64,
     pub(crate) cluster: [u8; 16],
     pub(crate) incarnation: [u8; 16],
 }
@@ -77,11 +77,11 @@ pub(crate) enum DecodedHeader {
 /// The result of scanning one segment for blocks.
 #[derive(Debug)]
 pub(crate) struct SegmentScan {
-    pub(crate) segment: u64,
+    pub(crate) segment_id: u64,
     /// All valid blocks and faults, in file order.
     pub(crate) items: Vec<ScanItem>,
     /// Byte offset of the end of the last valid block.
-    end: u64,
+    valid_end_position: u64,
 }
 
 /// A block or a fault found by a segment scan.
@@ -110,8 +110,8 @@ impl SegmentHeader {
         bytes.put_u16_le(0);
         bytes.put_u32_le(self.alignment);
         bytes.put_u32_le(0);
-        bytes.put_u64_le(self.segment);
-        bytes.put_u64_le(self.bytes);
+        bytes.put_u64_le(self.segment_id);
+        bytes.put_u64_le(self.file_bytes);
         bytes.put_slice(&self.cluster);
         bytes.put_slice(&self.incarnation);
         let crc = crc32fast::hash(&bytes);
@@ -147,19 +147,20 @@ impl SegmentHeader {
         }
         let header = Self {
             alignment: u32_at(from, 8),
-            segment: u64_at(from, 16),
-            bytes: u64_at(from, 24),
+            segment_id: u64_at(from, 16),
+            file_bytes: u64_at(from, 24),
             cluster: from[CLUSTER_OFFSET..][..16].try_into().expect("a slice of sixteen"),
             incarnation: from[INCARNATION_OFFSET..][..16].try_into().expect("a slice of sixteen"),
         };
-        if header.segment != id || header.bytes != file_bytes {
-            let found = format!("segment {} in a file of {file_bytes} bytes", header.segment);
-            return invalid(format!("segment {id} in a file of {} bytes", header.bytes), found);
+        if header.segment_id != id || header.file_bytes != file_bytes {
+            let found = format!("segment {} in a file of {file_bytes} bytes", header.segment_id);
+            return invalid(format!("segment {id} in a file of {} bytes", header.file_bytes), found);
         }
-        if !is_valid_alignment(header.alignment) || !header.bytes.is_multiple_of(header.alignment.into()) {
+        if !is_valid_alignment(header.alignment) || !header.file_bytes.is_multiple_of(header.alignment.into())
+        {
             let found = format!("an alignment of {}", header.alignment);
             return invalid(
-                format!("an alignment that divides the file size of {} bytes", header.bytes),
+                format!("an alignment that divides the file size of {} bytes", header.file_bytes),
                 found,
             );
         }
@@ -167,7 +168,7 @@ impl SegmentHeader {
     }
 
     /// Returns the byte offset of the first block.
-    pub(crate) fn first_position(&self) -> u64 {
+    pub(crate) fn first_block_position(&self) -> u64 {
         u64::from(self.alignment)
     }
 }
@@ -197,7 +198,7 @@ impl CorruptionDetails {
 }
 
 /// Reads a whole file into `buffer`.
-pub(crate) fn read_whole(handle: &dyn FixedSizeFile, buffer: &mut Vec<u8>) -> io::Result<()> {
+pub(crate) fn read_whole_file(handle: &dyn FixedSizeFile, buffer: &mut Vec<u8>) -> io::Result<()> {
     if handle.bytes() > SEGMENT_BYTES_MAX {
         let message = format!(
             "{} has {} bytes; the limit for a segment is {SEGMENT_BYTES_MAX}",
@@ -218,24 +219,29 @@ pub(crate) fn read_whole(handle: &dyn FixedSizeFile, buffer: &mut Vec<u8>) -> io
 /// Finds the blocks of a segment. `bytes` is the whole file. After a fault, the scan continues sector by sector to
 /// determine whether a valid block follows.
 pub(crate) fn scan(header: &SegmentHeader, bytes: &[u8]) -> SegmentScan {
-    let mut scan = SegmentScan { segment: header.segment, items: Vec::new(), end: header.first_position() };
+    let mut scan = SegmentScan {
+        segment_id: header.segment_id,
+        items: Vec::new(),
+        valid_end_position: header.first_block_position(),
+    };
     let mut gap: Option<FormatMismatch> = None;
-    let mut position = header.first_position();
-    while position < header.bytes {
+    let mut position = header.first_block_position();
+    while position < header.file_bytes {
         let from = &bytes[usize::try_from(position).expect("the segment is in memory")..];
         if gap.is_some() && !block::has_magic(from) {
             position += u64::from(header.alignment);
             continue;
         }
-        let salt = ChecksumSalt { incarnation: header.incarnation, segment: header.segment, position };
+        let salt = ChecksumSalt { incarnation: header.incarnation, segment_id: header.segment_id, position };
         match block::read(from, &salt) {
             Ok(block) => {
                 if let Some(mismatch) = gap.take() {
                     scan.push_fault(mismatch, true);
                 }
-                scan.end = block::align_up(position + block.header.bytes(), header.alignment);
+                scan.valid_end_position =
+                    block::align_up(position + block.header.unpadded_bytes(), header.alignment);
                 scan.items.push(ScanItem::Block(position, block));
-                position = scan.end;
+                position = scan.valid_end_position;
             }
             Err(mismatch) => {
                 gap.get_or_insert(mismatch);
@@ -243,7 +249,7 @@ pub(crate) fn scan(header: &SegmentHeader, bytes: &[u8]) -> SegmentScan {
             }
         }
     }
-    let rest = &bytes[usize::try_from(scan.end).expect("the segment is in memory")..];
+    let rest = &bytes[usize::try_from(scan.valid_end_position).expect("the segment is in memory")..];
     if let Some(mismatch) = gap.filter(|_| !is_zero(rest)) {
         scan.push_fault(mismatch, false);
     }
@@ -257,7 +263,7 @@ impl SegmentScan {
     }
 
     /// Returns whether the segment holds data after its header, but no valid block.
-    pub(crate) fn is_dirty(&self) -> bool {
+    pub(crate) fn has_only_invalid_data(&self) -> bool {
         !self.is_blank() && !self.items.iter().any(|item| matches!(item, ScanItem::Block(..)))
     }
 
@@ -265,7 +271,7 @@ impl SegmentScan {
     /// that precedes them.
     pub(crate) fn last_index(&self) -> Option<Index> {
         let last = |item: &ScanItem| match item {
-            ScanItem::Block(_, block) => Some(block.last.index),
+            ScanItem::Block(_, block) => Some(block.last_entry.index),
             ScanItem::Fault(_) => None,
         };
         self.items.iter().filter_map(last).max()
@@ -273,8 +279,12 @@ impl SegmentScan {
 
     fn push_fault(&mut self, mismatch: FormatMismatch, proven: bool) {
         let FormatMismatch { expected, found } = mismatch;
-        let corruption =
-            CorruptionDetails { file: file_name(self.segment), offset: self.end, expected, found };
+        let corruption = CorruptionDetails {
+            file: file_name(self.segment_id),
+            offset: self.valid_end_position,
+            expected,
+            found,
+        };
         self.items.push(ScanItem::Fault(InvalidBlock { corruption, is_proven_corrupt: proven }));
     }
 }

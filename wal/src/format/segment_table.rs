@@ -56,7 +56,7 @@ const INDEX_INTERVAL_BYTES: u64 = 64 << 10;
 pub struct SegmentTable {
     pub(crate) incarnation: [u8; 16],
     /// The id of the entry that precedes the table's first segment.
-    pub(crate) start: EntryId,
+    pub(crate) prev_entry: EntryId,
     highest_term_entry: EntryId,
     terms: TermMap,
     pub(crate) rows: Vec<SegmentRow>,
@@ -65,11 +65,11 @@ pub struct SegmentTable {
 /// The metadata of one sealed segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentRow {
-    pub(crate) segment: u64,
+    pub(crate) segment_id: u64,
     pub(crate) alignment: u32,
-    pub(crate) bytes: u64,
+    pub(crate) file_bytes: u64,
     /// The last visible entry in the segment.
-    pub(crate) last: EntryId,
+    pub(crate) last_entry: EntryId,
     sparse_index: Arc<Vec<SparseIndexEntry>>,
 }
 
@@ -77,10 +77,16 @@ impl SegmentTable {
     /// Id of the section of a checkpoint that holds the table.
     pub const SECTION: u32 = u32::MAX - 1;
 
-    /// Returns a table without segments, for a log that starts after the entry `start`.
+    /// Returns a table without segments, for a log that starts after the entry `prev_entry`.
     #[must_use]
-    pub fn empty(incarnation: [u8; 16], start: EntryId) -> Self {
-        Self { incarnation, start, highest_term_entry: start, terms: TermMap::new(start), rows: Vec::new() }
+    pub fn empty(incarnation: [u8; 16], prev_entry: EntryId) -> Self {
+        Self {
+            incarnation,
+            prev_entry,
+            highest_term_entry: prev_entry,
+            terms: TermMap::new(prev_entry),
+            rows: Vec::new(),
+        }
     }
 
     /// Returns the incarnation of the data directory whose segments the table describes.
@@ -92,22 +98,22 @@ impl SegmentTable {
     /// Returns the position of the last entry before the segment `file`, whose file need not exist any more. Returns
     /// `None` if the segment is not in the table.
     #[must_use]
-    pub fn position_before(&self, file: &str) -> Option<EntryId> {
+    pub fn entry_before_segment(&self, file: &str) -> Option<EntryId> {
         let segment = segment::parse_file_name(file)?;
-        let row = self.rows.iter().position(|row| row.segment == segment)?;
-        Some(row.checked_sub(1).map_or(self.start, |before| self.rows[before].last))
+        let row = self.rows.iter().position(|row| row.segment_id == segment)?;
+        Some(row.checked_sub(1).map_or(self.prev_entry, |before| self.rows[before].last_entry))
     }
 
     /// Returns the id of the entry that preceded the log's first entry when the table was built.
     #[must_use]
-    pub fn start(&self) -> EntryId {
-        self.start
+    pub fn prev_entry(&self) -> EntryId {
+        self.prev_entry
     }
 
     /// Builds the table of the sealed segments whose entries are all at or below `committed`.
     pub(crate) fn from_sealed_segments(
         incarnation: [u8; 16],
-        (start, latest): (EntryId, EntryId),
+        (prev_entry, latest): (EntryId, EntryId),
         terms: &TermMap,
         extents: &SegmentExtents,
         committed: Index,
@@ -116,59 +122,59 @@ impl SegmentTable {
         let mut sealed = 0;
         let mut next = extents.iter().skip(1);
         inject_bug!(TableHoldsUncommitted, let committed = Index::MAX);
-        for extent in extents.iter().take_while(|extent| extent.last.index <= committed) {
-            rows.push(SegmentRow::of(extent));
+        for extent in extents.iter().take_while(|extent| extent.last_entry.index <= committed) {
+            rows.push(SegmentRow::from_extent(extent));
             // The table may end here only if the next visible segment has the next id. A gap in the ids means that a
             // truncation hides a whole segment, and replay could not resume at that segment, because it continues from
             // truncated entries.
-            if next.next().is_some_and(|next| next.segment == extent.segment + 1) {
+            if next.next().is_some_and(|next| next.segment_id == extent.segment_id + 1) {
                 sealed = rows.len();
             }
         }
         rows.truncate(sealed);
-        let terms = terms.up_to(rows.last().map_or(start.index, |row| row.last.index));
-        Self { incarnation, start, highest_term_entry: latest, terms, rows }
+        let terms = terms.clone_up_to(rows.last().map_or(prev_entry.index, |row| row.last_entry.index));
+        Self { incarnation, prev_entry, highest_term_entry: latest, terms, rows }
     }
 
     /// Builds the table of all segments, sealed or not.
     pub(crate) fn from_all_segments(
         incarnation: [u8; 16],
-        (start, latest): (EntryId, EntryId),
+        (prev_entry, latest): (EntryId, EntryId),
         terms: &TermMap,
         extents: &SegmentExtents,
     ) -> Self {
         Self {
             incarnation,
-            start,
+            prev_entry,
             highest_term_entry: latest,
             terms: terms.clone(),
-            rows: extents.iter().map(SegmentRow::of).collect(),
+            rows: extents.iter().map(SegmentRow::from_extent).collect(),
         }
     }
 
     /// Drops the entries after `last` from the last row, or the whole row if `last` is before it.
     pub(crate) fn truncate_last_row(&mut self, last: EntryId) {
-        let before = self.rows.iter().rev().nth(1).map_or(self.start, |row| row.last);
+        let before = self.rows.iter().rev().nth(1).map_or(self.prev_entry, |row| row.last_entry);
         match self.rows.last_mut() {
-            Some(row) if last.index > before.index => row.last = last,
+            Some(row) if last.index > before.index => row.last_entry = last,
             _ => drop(self.rows.pop()),
         }
     }
 
     /// Returns the last entry in the table, or the position before the log if the table is empty.
     #[must_use]
-    pub fn last(&self) -> EntryId {
-        self.rows.last().map_or(self.start, |row| row.last)
+    pub fn last_entry(&self) -> EntryId {
+        self.rows.last().map_or(self.prev_entry, |row| row.last_entry)
     }
 
     /// Encodes the table as a checkpoint section.
     #[must_use]
-    pub fn section(&self) -> FileSection {
+    pub fn to_section(&self) -> FileSection {
         let mut bytes = BytesMut::new();
         bytes.put_u8(FORMAT);
         bytes.put_slice(&self.incarnation);
-        put_position(&mut bytes, self.start);
-        put_position(&mut bytes, self.highest_term_entry);
+        put_entry_id(&mut bytes, self.prev_entry);
+        put_entry_id(&mut bytes, self.highest_term_entry);
         let runs = self.terms.term_starts();
         put_varint(&mut bytes, runs.len() as u64);
         for (index, term) in runs {
@@ -176,10 +182,10 @@ impl SegmentTable {
             put_varint(&mut bytes, *term);
         }
         put_varint(&mut bytes, self.rows.len() as u64);
-        let mut first = self.start.index + 1;
+        let mut first = self.prev_entry.index + 1;
         for row in &self.rows {
             row.encode(&mut bytes, first);
-            first = row.last.index + 1;
+            first = row.last_entry.index + 1;
         }
         FileSection::new(Self::SECTION, bytes)
     }
@@ -187,39 +193,45 @@ impl SegmentTable {
     /// Decodes the table in a checkpoint. Returns `None` if the checkpoint has no table, or one that this version
     /// cannot use.
     #[must_use]
-    pub fn read(checkpoint: &Checkpoint) -> Option<Self> {
+    pub fn from_checkpoint(checkpoint: &Checkpoint) -> Option<Self> {
         let content = checkpoint.section(Self::SECTION)?;
         let mut content = SegmentTableDecoder(&content);
         if content.take(1)? != [FORMAT] {
             return None;
         }
         let incarnation = content.take(16)?.try_into().ok()?;
-        let (start, latest) = (content.position()?, content.position()?);
-        let mut terms = TermMap::new(start);
-        for _ in 0..content.varint()? {
-            let (index, term) = (content.varint()?, content.varint()?);
+        let (prev_entry, latest) = (content.read_entry_id()?, content.read_entry_id()?);
+        let mut terms = TermMap::new(prev_entry);
+        for _ in 0..content.read_varint()? {
+            let (index, term) = (content.read_varint()?, content.read_varint()?);
             terms.try_push(index, term)?;
         }
         let mut rows: Vec<SegmentRow> = Vec::new();
-        for _ in 0..content.varint()? {
-            let (segment, last) = rows.last().map_or((0, start), |row| (row.segment, row.last));
+        for _ in 0..content.read_varint()? {
+            let (segment, last) = rows.last().map_or((0, prev_entry), |row| (row.segment_id, row.last_entry));
             let row = SegmentRow::decode(&mut content, last.index + 1)?;
-            if row.segment <= segment
-                || row.last.index <= last.index
-                || row.last.term != terms.term_at(row.last.index)
+            if row.segment_id <= segment
+                || row.last_entry.index <= last.index
+                || row.last_entry.term != terms.term_at(row.last_entry.index)
             {
                 return None;
             }
             rows.push(row);
         }
-        content.0.is_empty().then_some(Self { incarnation, start, highest_term_entry: latest, terms, rows })
+        content.0.is_empty().then_some(Self {
+            incarnation,
+            prev_entry,
+            highest_term_entry: latest,
+            terms,
+            rows,
+        })
     }
 
     /// Opens the segments of this table, and returns a scanner that continues with the later segments.
     ///
     /// # Errors
     /// Fails if a file is missing or does not match the table. The caller then scans all segments to find the cause.
-    pub(crate) fn open(
+    pub(crate) fn open_segments(
         &self,
         owner: SegmentOwner,
         trimmed_to: EntryId,
@@ -227,20 +239,22 @@ impl SegmentTable {
         names: &[String],
     ) -> Result<SegmentScanner, OpenError> {
         let mut scanner = SegmentScanner::new(owner, trimmed_to);
-        let end = self.rows.last().map_or(0, |row| row.segment);
+        let end = self.rows.last().map_or(0, |row| row.segment_id);
         let mut rows = self.rows.iter().peekable();
-        let mut start = self.start;
+        let mut start = self.prev_entry;
         let mut opened = Vec::new();
-        for (name, id) in crate::recovery::segment_scan::segments_of(names).take_while(|(_, id)| *id <= end) {
+        for (name, id) in
+            crate::recovery::segment_scan::segment_names_and_ids(names).take_while(|(_, id)| *id <= end)
+        {
             scanner.check_no_gap(id)?;
             // The oldest segments may have been trimmed since the table was built.
-            while let Some(row) = rows.next_if(|row| row.segment < id) {
-                start = row.last;
+            while let Some(row) = rows.next_if(|row| row.segment_id < id) {
+                start = row.last_entry;
             }
-            if let Some(row) = rows.next_if(|row| row.segment == id) {
-                let before = opened.last().map_or(start, |(row, _): &(SegmentRow, _)| row.last);
-                let (handle, header) = row.open(owner, disk, name)?;
-                let row = match header.bytes == row.bytes {
+            if let Some(row) = rows.next_if(|row| row.segment_id == id) {
+                let before = opened.last().map_or(start, |(row, _): &(SegmentRow, _)| row.last_entry);
+                let (handle, header) = row.open_segment(owner, disk, name)?;
+                let row = match header.file_bytes == row.file_bytes {
                     true => row.clone(),
                     false => row.rebuild_after_repair(before, &handle, &header)?,
                 };
@@ -254,19 +268,22 @@ impl SegmentTable {
             );
         }
         if let Some((last, (handle, header))) = opened.last() {
-            let active =
-                ActiveSegment { handle: Arc::clone(handle), header: *header, position: header.bytes };
+            let active = ActiveSegment {
+                handle: Arc::clone(handle),
+                header: *header,
+                write_position: header.file_bytes,
+            };
             let mut extents = SegmentExtents::new(start.index);
             let mut first = start.index + 1;
             for (row, (handle, _)) in &opened {
-                extents.push_extent(row.extent(first, Arc::clone(handle)));
-                first = row.last.index + 1;
+                extents.push_extent(row.to_extent(first, Arc::clone(handle)));
+                first = row.last_entry.index + 1;
             }
             let mut terms = self.terms.clone();
             terms.trim_before(start.index);
             scanner.replay = LogReplay::resume(
                 trimmed_to,
-                (start, last.last, self.highest_term_entry),
+                (start, last.last_entry, self.highest_term_entry),
                 terms,
                 extents,
                 active,
@@ -277,30 +294,30 @@ impl SegmentTable {
 }
 
 impl SegmentRow {
-    fn of(extent: &SegmentExtent) -> Self {
+    fn from_extent(extent: &SegmentExtent) -> Self {
         Self {
-            segment: extent.segment,
+            segment_id: extent.segment_id,
             alignment: extent.alignment,
-            bytes: extent.handle.bytes(),
-            last: extent.last,
+            file_bytes: extent.handle.bytes(),
+            last_entry: extent.last_entry,
             sparse_index: Arc::clone(&extent.sparse_index),
         }
     }
 
-    fn extent(&self, first: Index, handle: Arc<dyn FixedSizeFile>) -> SegmentExtent {
-        let Self { segment, alignment, last, .. } = *self;
+    fn to_extent(&self, first_index: Index, handle: Arc<dyn FixedSizeFile>) -> SegmentExtent {
+        let Self { segment_id, alignment, last_entry, .. } = *self;
         SegmentExtent {
-            segment,
+            segment_id,
             handle,
             alignment,
-            first,
-            last,
+            first_index,
+            last_entry,
             sparse_index: Arc::clone(&self.sparse_index),
         }
     }
 
     /// Opens the file and checks its header.
-    fn open(
+    fn open_segment(
         &self,
         owner: SegmentOwner,
         disk: &dyn Disk,
@@ -311,14 +328,16 @@ impl SegmentRow {
         handle.read_into(0, &mut head).map_err(|source| io_error("read", name, source))?;
         let expected = SegmentHeader {
             alignment: self.alignment,
-            segment: self.segment,
-            bytes: self.bytes,
+            segment_id: self.segment_id,
+            file_bytes: self.file_bytes,
             cluster: owner.cluster,
             incarnation: owner.incarnation,
         };
-        match SegmentHeader::read(&head, self.segment, handle.bytes()) {
+        match SegmentHeader::read(&head, self.segment_id, handle.bytes()) {
             // A repaired segment has a different size.
-            DecodedHeader::Valid(header) if SegmentHeader { bytes: self.bytes, ..header } == expected => {
+            DecodedHeader::Valid(header)
+                if SegmentHeader { file_bytes: self.file_bytes, ..header } == expected =>
+            {
                 Ok((handle, header))
             }
             found => {
@@ -337,16 +356,16 @@ impl SegmentRow {
         header: &SegmentHeader,
     ) -> Result<Self, OpenError> {
         let mut bytes = Vec::new();
-        segment::read_whole(&**handle, &mut bytes)
+        segment::read_whole_file(&**handle, &mut bytes)
             .map_err(|source| io_error("read", handle.name(), source))?;
         let (mut sparse_index, mut last) = (Vec::new(), before);
         for item in segment::scan(header, &bytes).items {
             match item {
                 ScanItem::Block(position, block) if block.header.predecessor() == last => {
-                    if block.header.entries > 0 {
+                    if block.header.entry_count > 0 {
                         sparse_index.push(SparseIndexEntry { first_index: last.index + 1, position });
                     }
-                    last = block.last;
+                    last = block.last_entry;
                 }
                 ScanItem::Block(offset, _) => {
                     let (expected, found) = (format!("a block after {last:?}"), "another one".into());
@@ -357,18 +376,19 @@ impl SegmentRow {
                 ScanItem::Fault(fault) => return Err(fault.corruption.into()),
             }
         }
-        if last != self.last {
-            let (expected, found) = (format!("entries up to {:?}", self.last), format!("up to {last:?}"));
+        if last != self.last_entry {
+            let (expected, found) =
+                (format!("entries up to {:?}", self.last_entry), format!("up to {last:?}"));
             return Err(CorruptionDetails { file: handle.name().into(), offset: 0, expected, found }.into());
         }
-        Ok(Self { bytes: header.bytes, sparse_index: Arc::new(sparse_index), ..self.clone() })
+        Ok(Self { file_bytes: header.file_bytes, sparse_index: Arc::new(sparse_index), ..self.clone() })
     }
 
     fn encode(&self, bytes: &mut BytesMut, first: Index) {
-        put_varint(bytes, self.segment);
+        put_varint(bytes, self.segment_id);
         put_varint(bytes, self.alignment.into());
-        put_varint(bytes, self.bytes);
-        put_position(bytes, self.last);
+        put_varint(bytes, self.file_bytes);
+        put_entry_id(bytes, self.last_entry);
         let mut kept: Vec<SparseIndexEntry> = Vec::new();
         for indexed in self.sparse_index.iter() {
             if kept.last().is_none_or(|last| indexed.position >= last.position + INDEX_INTERVAL_BYTES) {
@@ -385,28 +405,33 @@ impl SegmentRow {
     }
 
     fn decode(content: &mut SegmentTableDecoder<'_>, first: Index) -> Option<Self> {
-        let (segment, alignment, bytes) = (content.varint()?, content.varint()?, content.varint()?);
+        let (segment_id, alignment, file_bytes) =
+            (content.read_varint()?, content.read_varint()?, content.read_varint()?);
         let alignment =
             u32::try_from(alignment).ok().filter(|alignment| segment::is_valid_alignment(*alignment))?;
-        let last = content.position()?;
+        let last_entry = content.read_entry_id()?;
         let mut sparse_index: Vec<SparseIndexEntry> = Vec::new();
         let mut before = SparseIndexEntry { first_index: first, position: 0 };
-        for _ in 0..content.varint()? {
-            let first_index = before.first_index.checked_add(content.varint()?)?;
-            let distance = content.varint()?.checked_mul(alignment.into())?;
+        for _ in 0..content.read_varint()? {
+            let first_index = before.first_index.checked_add(content.read_varint()?)?;
+            let distance = content.read_varint()?.checked_mul(alignment.into())?;
             let indexed = SparseIndexEntry { first_index, position: before.position.checked_add(distance)? };
             let ascends = sparse_index.is_empty() == (indexed.first_index == before.first_index);
-            if !ascends || distance == 0 || indexed.first_index > last.index || indexed.position >= bytes {
+            if !ascends
+                || distance == 0
+                || indexed.first_index > last_entry.index
+                || indexed.position >= file_bytes
+            {
                 return None;
             }
             sparse_index.push(indexed);
             before = indexed;
         }
         (!sparse_index.is_empty()).then(|| Self {
-            segment,
+            segment_id,
             alignment,
-            bytes,
-            last,
+            file_bytes,
+            last_entry,
             sparse_index: Arc::new(sparse_index),
         })
     }
@@ -420,8 +445,8 @@ fn put_varint(bytes: &mut BytesMut, mut number: u64) {
     bytes.put_u8(number as u8);
 }
 
-fn put_position(bytes: &mut BytesMut, EntryId { index, term, chain }: EntryId) {
-    [index, term, chain.into()].into_iter().for_each(|number| put_varint(bytes, number));
+fn put_entry_id(bytes: &mut BytesMut, EntryId { index, term, chained_crc }: EntryId) {
+    [index, term, chained_crc.into()].into_iter().for_each(|number| put_varint(bytes, number));
 }
 
 /// A cursor that decodes the content of the table's section.
@@ -434,7 +459,7 @@ impl SegmentTableDecoder<'_> {
         Some(taken)
     }
 
-    fn varint(&mut self) -> Option<u64> {
+    fn read_varint(&mut self) -> Option<u64> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
             let byte = u64::from(self.take(1)?[0]);
@@ -450,8 +475,8 @@ impl SegmentTableDecoder<'_> {
         None
     }
 
-    fn position(&mut self) -> Option<EntryId> {
-        let (index, term, chain) = (self.varint()?, self.varint()?, self.varint()?);
-        Some(EntryId { index, term, chain: u32::try_from(chain).ok()? })
+    fn read_entry_id(&mut self) -> Option<EntryId> {
+        let (index, term, chain) = (self.read_varint()?, self.read_varint()?, self.read_varint()?);
+        Some(EntryId { index, term, chained_crc: u32::try_from(chain).ok()? })
     }
 }

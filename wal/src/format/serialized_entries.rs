@@ -24,9 +24,9 @@ use crate::{
 pub struct SerializeEntriesTask {
     /// The id of the entry before the range, if the range starts at the log's first index. Otherwise that entry is read
     /// from disk.
-    pub(crate) start: Option<EntryId>,
+    pub(crate) prev_entry: Option<EntryId>,
     pub(crate) extents: SegmentExtents,
-    pub(crate) entries: Range<Index>,
+    pub(crate) index_range: Range<Index>,
     pub(crate) bytes_max: usize,
 }
 
@@ -37,13 +37,13 @@ impl SerializeEntriesTask {
     /// # Errors
     /// Returns [`ReadError::Corrupt`] if an entry is corrupt, and [`ReadError::Io`] if it cannot be read.
     pub fn run(&self) -> Result<(EntryId, Index, Bytes), ReadError> {
-        let first = self.entries.start;
-        let before = match self.start {
+        let first = self.index_range.start;
+        let before = match self.prev_entry {
             Some(start) => start,
             None => self.extents.read(first - 1)?.1,
         };
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        for index in self.entries.clone() {
+        for index in self.index_range.clone() {
             let (entry, _) = self.extents.read(index)?;
             bytes += entry.encoded_bytes();
             if bytes > self.bytes_max && !entries.is_empty() {
@@ -57,12 +57,12 @@ impl SerializeEntriesTask {
 
 /// Serialized entries are corrupt, or do not continue the log at the expected position.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid log data: expected entry {index}, found {found}")]
+#[error("invalid log data: expected entry {expected_index}, found {found}")]
 pub struct SerializedEntriesError {
     /// Byte offset in the serialized data at which the expected entry should start.
-    pub offset: usize,
+    pub byte_offset: usize,
     /// The index of the entry that was expected.
-    pub index: u64,
+    pub expected_index: u64,
     /// Description of what was found instead.
     pub found: String,
 }
@@ -72,8 +72,8 @@ fn serialize_entries(before: EntryId, entries: &[Entry]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(entries.iter().map(Entry::encoded_bytes).sum());
     let mut last = before;
     for entry in entries {
-        last = last.advance(entry);
-        EntryHeader::of(entry, last.chain).encode(&mut bytes);
+        last = last.successor(entry);
+        EntryHeader::for_entry(entry, last.chained_crc).encode(&mut bytes);
         bytes.extend_from_slice(&entry.data);
     }
     bytes.freeze()
@@ -91,20 +91,20 @@ pub fn deserialize_entries(
 ) -> Result<Vec<Entry>, SerializedEntriesError> {
     let (mut entries, mut last, mut at) = (Vec::new(), before, 0);
     while at < serialized.len() {
-        let wrong = |found| SerializedEntriesError { offset: at, index: last.index + 1, found };
+        let wrong = |found| SerializedEntriesError { byte_offset: at, expected_index: last.index + 1, found };
         let header = EntryHeader::decode(&serialized[at..]).ok_or_else(|| wrong("no entry".into()))?;
-        let (begin, length) = (at + ENTRY_HEADER_BYTES, header.length as usize);
+        let (begin, length) = (at + ENTRY_HEADER_BYTES, header.payload_bytes as usize);
         if length > serialized.len() - begin {
             return Err(wrong(format!("{length} bytes of data where {} are left", serialized.len() - begin)));
         }
-        let EntryHeader { index, term, kind, chain, .. } = header;
+        let EntryHeader { index, term, kind, chained_crc, .. } = header;
         if index != last.index + 1 || term < last.term {
             return Err(wrong(format!("entry {index} of term {term}")));
         }
         let entry = Entry { index, term, kind, data: serialized.slice(begin..begin + length) };
-        let next = last.advance(&entry);
-        if next.chain != chain {
-            return Err(wrong(format!("checksum {chain:#010x} instead of {:#010x}", next.chain)));
+        let next = last.successor(&entry);
+        if next.chained_crc != chained_crc {
+            return Err(wrong(format!("checksum {chained_crc:#010x} instead of {:#010x}", next.chained_crc)));
         }
         (last, at) = (next, begin + length);
         entries.push(entry);
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
     use crate::EntryKind;
 
-    const BEFORE: EntryId = EntryId { index: 7, term: 2, chain: 99 };
+    const BEFORE: EntryId = EntryId { index: 7, term: 2, chained_crc: 99 };
 
     fn entry(index: u64, data: &'static [u8]) -> Entry {
         Entry { index, term: 3, kind: EntryKind::Normal, data: Bytes::from_static(data) }
@@ -129,10 +129,12 @@ mod tests {
         let serialized = serialize_entries(BEFORE, &entries);
         assert_eq!(deserialize_entries(BEFORE, &serialized), Ok(entries));
         assert_eq!(deserialize_entries(BEFORE, &Bytes::new()), Ok(Vec::new()));
-        for other in
-            [EntryId { index: 8, ..BEFORE }, EntryId { chain: 98, ..BEFORE }, EntryId { term: 4, ..BEFORE }]
-        {
-            assert_eq!(deserialize_entries(other, &serialized).unwrap_err().offset, 0, "{other:?}");
+        for other in [
+            EntryId { index: 8, ..BEFORE },
+            EntryId { chained_crc: 98, ..BEFORE },
+            EntryId { term: 4, ..BEFORE },
+        ] {
+            assert_eq!(deserialize_entries(other, &serialized).unwrap_err().byte_offset, 0, "{other:?}");
         }
     }
 
@@ -147,7 +149,7 @@ mod tests {
         let second = ENTRY_HEADER_BYTES + 5;
         for end in second + 1..serialized.len() {
             let error = deserialize_entries(BEFORE, &serialized.slice(..end)).unwrap_err();
-            assert_eq!((error.offset, error.index), (second, 9), "cut at {end}");
+            assert_eq!((error.byte_offset, error.expected_index), (second, 9), "cut at {end}");
         }
     }
 }

@@ -84,7 +84,7 @@ impl Vote {
     /// # Errors
     /// Returns [`SyncError`] if the write or the sync fails.
     pub fn create(self, disk: &dyn Disk, incarnation: [u8; 16]) -> Result<(), SyncError> {
-        let record = VoteRecord { vote: self, newest: 0 };
+        let record = VoteRecord { vote: self, newest_segment_id: 0 };
         VoteFile::create(disk, incarnation, record).map_err(|source| SyncError::new("write", NAME, source))
     }
 }
@@ -111,7 +111,7 @@ pub fn raise_term(disk: &dyn Disk, incarnation: [u8; 16], term: Term) -> Result<
 pub(crate) struct VoteRecord {
     pub(crate) vote: Vote,
     /// Id of the newest segment in use, or 0 if it is unknown.
-    pub(crate) newest: u64,
+    pub(crate) newest_segment_id: u64,
 }
 
 /// What recovery found in the vote file.
@@ -142,14 +142,14 @@ pub(crate) struct VoteFile {
 pub(crate) struct VoteTracker {
     /// The open vote file. `None` if it was corrupt, in which case the broker must not vote.
     file: Option<VoteFile>,
-    latest: Vote,
+    latest_vote: Vote,
     /// Id of the newest segment in use.
-    newest: u64,
-    staged: u64,
-    written: u64,
-    durable: u64,
+    newest_segment_id: u64,
+    staged_vote_number: u64,
+    written_vote_number: u64,
+    durable_vote_number: u64,
     /// Number of updates still to be written even if the vote is unchanged.
-    forced_updates: u8,
+    forced_writes_left: u8,
 }
 
 /// One update of the vote file.
@@ -165,7 +165,7 @@ impl VoteFile {
     pub(crate) fn create(disk: &dyn Disk, incarnation: [u8; 16], record: VoteRecord) -> io::Result<()> {
         let mut content = vec![0; PAGES * PAGE_BYTES];
         for generation in [0, 1] {
-            for page in pages_of(generation) {
+            for page in pages_of_generation(generation) {
                 let at = page * PAGE_BYTES;
                 content[at..at + SECTOR_BYTES].copy_from_slice(&encode(
                     record,
@@ -203,78 +203,82 @@ impl VoteFile {
     }
 
     /// Prepares the write of `record` as the next generation.
-    pub(crate) fn update(&mut self, record: VoteRecord) -> VoteWrite {
+    pub(crate) fn prepare_write(&mut self, record: VoteRecord) -> VoteWrite {
         self.generation += 1;
         let copy =
             |page| ((page * PAGE_BYTES) as u64, encode(record, self.generation, page, &self.incarnation));
-        VoteWrite { handle: Arc::clone(&self.handle), copies: pages_of(self.generation).map(copy) }
+        VoteWrite { handle: Arc::clone(&self.handle), copies: pages_of_generation(self.generation).map(copy) }
     }
 }
 
 impl VoteTracker {
     /// Creates a tracker from the recovered vote. `found` is `None` if the vote file is corrupt.
     pub(crate) fn new(found: Option<(VoteFile, VoteRecord)>) -> Self {
-        let VoteRecord { vote: latest, newest } =
+        let VoteRecord { vote: latest_vote, newest_segment_id } =
             found.as_ref().map_or_else(VoteRecord::default, |(_, record)| *record);
         Self {
             file: found.map(|(file, _)| file),
-            latest,
-            newest,
-            staged: 0,
-            written: 0,
-            durable: 0,
-            forced_updates: 0,
+            latest_vote,
+            newest_segment_id,
+            staged_vote_number: 0,
+            written_vote_number: 0,
+            durable_vote_number: 0,
+            forced_writes_left: 0,
         }
     }
 
-    pub(crate) fn latest(&self) -> Vote {
-        self.latest
+    pub(crate) fn latest_vote(&self) -> Vote {
+        self.latest_vote
     }
 
     /// Returns the sequence number of the last synced vote.
-    pub(crate) fn durable(&self) -> u64 {
-        self.durable
+    pub(crate) fn durable_vote_number(&self) -> u64 {
+        self.durable_vote_number
     }
 
     /// Stages a vote and returns its number, or `None` if the vote is unchanged.
-    pub(crate) fn set(&mut self, vote: Vote) -> Option<u64> {
-        if vote == self.latest {
+    pub(crate) fn stage_vote(&mut self, vote: Vote) -> Option<u64> {
+        if vote == self.latest_vote {
             return None;
         }
         assert!(self.file.is_some(), "a broker whose vote file is corrupt must not vote");
-        let is_first_of_term = vote.term == self.latest.term && self.latest.voted_for == 0;
-        assert!(vote.term > self.latest.term || is_first_of_term, "{vote:?} contradicts {:?}", self.latest);
-        self.latest = vote;
-        self.staged += 1;
-        Some(self.staged)
+        let is_first_of_term = vote.term == self.latest_vote.term && self.latest_vote.voted_for == 0;
+        assert!(
+            vote.term > self.latest_vote.term || is_first_of_term,
+            "{vote:?} contradicts {:?}",
+            self.latest_vote
+        );
+        self.latest_vote = vote;
+        self.staged_vote_number += 1;
+        Some(self.staged_vote_number)
     }
 
     /// Schedules a rewrite of both generations in the vote file.
     pub(crate) fn schedule_rewrite(&mut self) {
-        self.forced_updates = 2;
+        self.forced_writes_left = 2;
     }
 
     /// Records that a new segment is in use, and schedules an update that stores its id.
     pub(crate) fn set_newest_segment(&mut self, segment: u64) {
-        self.newest = segment;
-        self.forced_updates = self.forced_updates.max(1);
+        self.newest_segment_id = segment;
+        self.forced_writes_left = self.forced_writes_left.max(1);
     }
 
     /// Returns the next update to write, or `None` if the file is up to date. The previous update must be synced.
-    pub(crate) fn write(&mut self) -> Option<VoteWrite> {
-        assert_eq!(self.written, self.durable, "one update at a time");
-        if self.written == self.staged && self.forced_updates == 0 {
+    pub(crate) fn next_write(&mut self) -> Option<VoteWrite> {
+        assert_eq!(self.written_vote_number, self.durable_vote_number, "one update at a time");
+        if self.written_vote_number == self.staged_vote_number && self.forced_writes_left == 0 {
             return None;
         }
-        self.forced_updates = self.forced_updates.saturating_sub(1);
-        self.written = self.staged;
-        let record = VoteRecord { vote: self.latest, newest: self.newest };
-        self.file.as_mut().map(|file| file.update(record))
+        self.forced_writes_left = self.forced_writes_left.saturating_sub(1);
+        self.written_vote_number = self.staged_vote_number;
+        let record = VoteRecord { vote: self.latest_vote, newest_segment_id: self.newest_segment_id };
+        self.file.as_mut().map(|file| file.prepare_write(record))
     }
 
     /// Records that the update in flight is synced.
     pub(crate) fn mark_synced(&mut self) {
-        self.durable = self.written;
+        self.durable_vote_number = self.written_vote_number;
     }
 }
 
@@ -292,7 +296,7 @@ impl VoteWrite {
 
 /// Reads the id of the newest segment in use from the content of a vote file. Returns `None` if the file is corrupt.
 pub(crate) fn newest_segment(content: &[u8], incarnation: [u8; 16]) -> Option<u64> {
-    recover_vote(content, &incarnation).ok().map(|(_, record)| record.newest)
+    recover_vote(content, &incarnation).ok().map(|(_, record)| record.newest_segment_id)
 }
 
 /// Clears the newest segment id in the vote file, because the segments are about to be replaced.
@@ -314,7 +318,7 @@ pub(crate) fn mark_lost(disk: &dyn Disk) -> io::Result<()> {
 }
 
 /// Returns the corruption to report when the vote file is missing.
-pub(crate) fn missing() -> CorruptionDetails {
+pub(crate) fn missing_file_corruption() -> CorruptionDetails {
     let (expected, found) = ("the vote file".into(), "no file".into());
     CorruptionDetails { file: NAME.into(), offset: 0, expected, found }
 }
@@ -336,12 +340,12 @@ pub(crate) fn check_not_stale(vote: Vote, latest: EntryId) -> Result<(), Corrupt
 }
 
 /// Returns the two pages that hold the copies of a generation.
-fn pages_of(generation: u64) -> [usize; 2] {
+fn pages_of_generation(generation: u64) -> [usize; 2] {
     if generation.is_multiple_of(2) { [0, 2] } else { [1, 3] }
 }
 
 fn encode(record: VoteRecord, generation: u64, page: usize, incarnation: &[u8; 16]) -> Bytes {
-    let VoteRecord { vote, newest } = record;
+    let VoteRecord { vote, newest_segment_id } = record;
     let mut bytes = BytesMut::with_capacity(SECTOR_BYTES);
     bytes.put_u32_le(MAGIC);
     bytes.put_u32_le(FORMAT);
@@ -350,7 +354,7 @@ fn encode(record: VoteRecord, generation: u64, page: usize, incarnation: &[u8; 1
     bytes.put_u64_le(vote.voted_for);
     let crc = checksum(&bytes, page, incarnation);
     bytes.put_u32_le(crc);
-    bytes.put_u64_le(newest);
+    bytes.put_u64_le(newest_segment_id);
     let crc = checksum(&bytes, page, incarnation);
     bytes.put_u32_le(crc);
     bytes.resize(SECTOR_BYTES, 0);
@@ -377,7 +381,7 @@ fn invalid_copies(content: &[u8], incarnation: &[u8; 16]) -> Vec<CorruptionDetai
     let parity = |page: usize| page as u64 % 2;
     let invalid = (0..PAGES).filter(|page| decode(content, *page, parity(*page), incarnation).is_none());
     let corruption = |page: usize| {
-        let [a, b] = pages_of(parity(page));
+        let [a, b] = pages_of_generation(parity(page));
         let other = if page == a { b } else { a } * PAGE_BYTES;
         CorruptionDetails {
             file: NAME.into(),
@@ -403,14 +407,16 @@ fn recover_vote(content: &[u8], incarnation: &[u8; 16]) -> Result<(u64, VoteReco
     }
     let mut newest: Option<(u64, VoteRecord)> = None;
     for parity in [0, 1] {
-        let copies = pages_of(parity).map(|page| decode(content, page, parity, incarnation));
+        let copies = pages_of_generation(parity).map(|page| decode(content, page, parity, incarnation));
         inject_bug!(TwoVotes, let copies = [copies[0], None]);
         let best = copies.into_iter().flatten().max_by_key(|(generation, _)| *generation);
         inject_bug!(TwoVotes if best.is_none() && (parity == 0 || newest.is_some()), continue);
         let Some(best) = best else {
-            let at = pages_of(parity)[0] * PAGE_BYTES;
-            let expected =
-                format!("a valid copy of the vote here or at byte {}", pages_of(parity)[1] * PAGE_BYTES);
+            let at = pages_of_generation(parity)[0] * PAGE_BYTES;
+            let expected = format!(
+                "a valid copy of the vote here or at byte {}",
+                pages_of_generation(parity)[1] * PAGE_BYTES
+            );
             return Err(corruption(at, expected, "none".into()));
         };
         newest = newest.filter(|newest| newest.0 > best.0).or(Some(best));
@@ -430,7 +436,7 @@ fn decode(content: &[u8], page: usize, parity: u64, incarnation: &[u8; 16]) -> O
             || vote[NEWEST_SEGMENT_OFFSET..].iter().all(|byte| *byte == 0));
     is_valid.then(|| {
         let found = Vote { term: u64_at(vote, 16), voted_for: u64_at(vote, 24) };
-        (u64_at(vote, 8), VoteRecord { vote: found, newest: u64_at(vote, NEWEST_SEGMENT_OFFSET) })
+        (u64_at(vote, 8), VoteRecord { vote: found, newest_segment_id: u64_at(vote, NEWEST_SEGMENT_OFFSET) })
     })
 }
 
@@ -441,7 +447,7 @@ mod tests {
 
     const INCARNATION: [u8; 16] = [9; 16];
 
-    fn pages(copies: &[(usize, u64, VoteRecord)]) -> Vec<u8> {
+    fn file_with_copies(copies: &[(usize, u64, VoteRecord)]) -> Vec<u8> {
         let mut content = vec![0; PAGES * PAGE_BYTES];
         for &(page, generation, record) in copies {
             let copy = encode(record, generation, page, &INCARNATION);
@@ -450,18 +456,18 @@ mod tests {
         content
     }
 
-    const OLD: VoteRecord = VoteRecord { vote: Vote { term: 4, voted_for: 1 }, newest: 2 };
-    const NEW: VoteRecord = VoteRecord { vote: Vote { term: 5, voted_for: 2 }, newest: 3 };
+    const OLD: VoteRecord = VoteRecord { vote: Vote { term: 4, voted_for: 1 }, newest_segment_id: 2 };
+    const NEW: VoteRecord = VoteRecord { vote: Vote { term: 5, voted_for: 2 }, newest_segment_id: 3 };
 
     #[test]
     fn newest_valid_generation_wins() {
-        let whole = pages(&[(0, 6, OLD), (2, 6, OLD), (1, 7, NEW), (3, 7, NEW)]);
+        let whole = file_with_copies(&[(0, 6, OLD), (2, 6, OLD), (1, 7, NEW), (3, 7, NEW)]);
         assert_eq!(recover_vote(&whole, &INCARNATION), Ok((7, NEW)));
     }
 
     #[test]
     fn one_valid_copy_per_generation_suffices() {
-        let mut content = pages(&[(0, 6, OLD), (2, 6, OLD), (1, 7, NEW), (3, 7, NEW)]);
+        let mut content = file_with_copies(&[(0, 6, OLD), (2, 6, OLD), (1, 7, NEW), (3, 7, NEW)]);
         content[3 * PAGE_BYTES + 20] ^= 1;
         content[2 * PAGE_BYTES + 20] ^= 1;
         assert_eq!(recover_vote(&content, &INCARNATION), Ok((7, NEW)));
@@ -469,13 +475,13 @@ mod tests {
 
     #[test]
     fn torn_update_recovers_the_old_or_the_new_vote() {
-        let torn = pages(&[(0, 8, NEW), (2, 6, OLD), (1, 7, OLD), (3, 7, OLD)]);
+        let torn = file_with_copies(&[(0, 8, NEW), (2, 6, OLD), (1, 7, OLD), (3, 7, OLD)]);
         assert_eq!(recover_vote(&torn, &INCARNATION), Ok((8, NEW)));
     }
 
     #[test]
     fn two_invalid_copies_of_either_generation_are_corruption() {
-        let whole = pages(&[(0, 6, OLD), (2, 6, OLD), (1, 7, NEW), (3, 7, NEW)]);
+        let whole = file_with_copies(&[(0, 6, OLD), (2, 6, OLD), (1, 7, NEW), (3, 7, NEW)]);
         for (a, b) in [(0, 2), (1, 3)] {
             let mut content = whole.clone();
             content[a * PAGE_BYTES..][..SECTOR_BYTES].fill(0);
@@ -489,24 +495,25 @@ mod tests {
     #[test]
     fn generation_above_the_maximum_is_invalid() {
         let high = GENERATION_MAX + 1;
-        let content = pages(&[(0, high, OLD), (2, high, OLD), (1, high + 1, NEW), (3, high + 1, NEW)]);
+        let content =
+            file_with_copies(&[(0, high, OLD), (2, high, OLD), (1, high + 1, NEW), (3, high + 1, NEW)]);
         assert!(recover_vote(&content, &INCARNATION).is_err());
     }
 
     #[test]
     fn clearing_the_newest_segment_keeps_the_file_valid() {
-        let mut content = pages(&[(0, 6, OLD), (2, 6, OLD), (1, 7, NEW), (3, 7, NEW)]);
+        let mut content = file_with_copies(&[(0, 6, OLD), (2, 6, OLD), (1, 7, NEW), (3, 7, NEW)]);
         for page in 0..PAGES {
             content[page * PAGE_BYTES..][NEWEST_SEGMENT_OFFSET..VOTE_BYTES].fill(0);
         }
-        assert_eq!(recover_vote(&content, &INCARNATION), Ok((7, VoteRecord { newest: 0, ..NEW })));
+        assert_eq!(recover_vote(&content, &INCARNATION), Ok((7, VoteRecord { newest_segment_id: 0, ..NEW })));
         content[PAGE_BYTES + NEWEST_SEGMENT_OFFSET] = 1;
         assert_eq!(invalid_copies(&content, &INCARNATION).len(), 1, "a segment id without its checksum");
     }
 
     #[test]
     fn copy_in_the_wrong_page_is_invalid() {
-        let mut content = pages(&[(0, 6, OLD), (2, 6, OLD), (1, 7, NEW), (3, 7, NEW)]);
+        let mut content = file_with_copies(&[(0, 6, OLD), (2, 6, OLD), (1, 7, NEW), (3, 7, NEW)]);
         content.copy_within(PAGE_BYTES..2 * PAGE_BYTES, 0);
         content.copy_within(PAGE_BYTES..2 * PAGE_BYTES, 2 * PAGE_BYTES);
         assert!(recover_vote(&content, &INCARNATION).is_err());
@@ -519,8 +526,8 @@ mod tests {
         let (mut file, found) = VoteFile::load(disk.open(NAME).unwrap(), INCARNATION).unwrap().unwrap();
         assert_eq!(found, VoteRecord::default());
         for term in 1..10 {
-            let record = VoteRecord { vote: Vote { term, voted_for: term % 3 }, newest: term / 2 };
-            let update = file.update(record);
+            let record = VoteRecord { vote: Vote { term, voted_for: term % 3 }, newest_segment_id: term / 2 };
+            let update = file.prepare_write(record);
             update.write().unwrap();
             update.sync().unwrap();
             disk.crash(term);

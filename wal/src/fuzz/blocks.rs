@@ -12,7 +12,7 @@ use crate::{
     },
 };
 
-const SALT: ChecksumSalt = ChecksumSalt { incarnation: INCARNATION, segment: 1, position: 512 };
+const SALT: ChecksumSalt = ChecksumSalt { incarnation: INCARNATION, segment_id: 1, position: 512 };
 const ALIGNMENT: u32 = 512;
 
 /// Decodes the input as a block, and as the header of an entry.
@@ -24,7 +24,7 @@ pub fn block(data: &[u8]) {
     }
     check_block(data, &SALT, ALIGNMENT);
     let mut sealed = data.to_vec();
-    if fix_checksums::block(&mut sealed, &SALT).is_some() {
+    if fix_checksums::fix_block(&mut sealed, &SALT).is_some() {
         check_block(&sealed, &SALT, ALIGNMENT);
     }
 }
@@ -37,14 +37,14 @@ fn check_block(bytes: &[u8], salt: &ChecksumSalt, alignment: u32) {
 
 /// Checks that an accepted block has exactly the bytes that the log would write for its entries.
 fn assert_canonical_encoding(block: &Block, bytes: &[u8], salt: &ChecksumSalt, alignment: u32) {
-    let end = usize::try_from(block.header.bytes()).expect("the block is in memory");
+    let end = usize::try_from(block.header.unpadded_bytes()).expect("the block is in memory");
     let mut rest = &bytes[HEADER_BYTES..end];
     let mut last = block.header.predecessor();
     let mut entries = Vec::new();
     let mut term_starts = Vec::new();
-    for _ in 0..block.header.entries {
+    for _ in 0..block.header.entry_count {
         let head = entry::EntryHeader::decode(rest).expect("the block is valid");
-        let (whole, after) = rest.split_at(ENTRY_HEADER_BYTES + head.length as usize);
+        let (whole, after) = rest.split_at(ENTRY_HEADER_BYTES + head.payload_bytes as usize);
         let data = Bytes::copy_from_slice(&whole[ENTRY_HEADER_BYTES..]);
         let entry = Entry { index: head.index, term: head.term, kind: head.kind, data };
         assert_eq!(Some(entry.index), last.index.checked_add(1), "indexes are contiguous");
@@ -52,11 +52,11 @@ fn assert_canonical_encoding(block: &Block, bytes: &[u8], salt: &ChecksumSalt, a
         if entry.term > last.term {
             term_starts.push((entry.index, entry.term));
         }
-        last = last.advance(&entry);
-        entries.push((entry, last.chain));
+        last = last.successor(&entry);
+        entries.push((entry, last.chained_crc));
         rest = after;
     }
-    assert_eq!(block.last, last, "the chained checksum matches the entries");
+    assert_eq!(block.last_entry, last, "the chained checksum matches the entries");
     assert_eq!(block.term_starts, term_starts);
     let reencoded = block::encode(&block.header, salt, &entries, alignment).concat();
     assert_eq!(reencoded[..end], bytes[..end], "a block has a canonical encoding");
@@ -67,7 +67,7 @@ fn assert_canonical_encoding(block: &Block, bytes: &[u8], salt: &ChecksumSalt, a
 pub fn segment(data: &[u8]) {
     check_segment(data);
     let mut sealed = data.to_vec();
-    fix_checksums::segment(&mut sealed, 1);
+    fix_checksums::fix_segment(&mut sealed, 1);
     check_segment(&sealed);
 }
 
@@ -80,19 +80,20 @@ fn check_segment(bytes: &[u8]) {
         other => panic!("a decoded header does not round-trip: {other:?}"),
     }
     let scan = segment::scan(&header, bytes);
-    let mut from = header.first_position();
+    let mut from = header.first_block_position();
     for item in &scan.items {
         match item {
             ScanItem::Block(position, block) => {
                 assert!(*position >= from && position.is_multiple_of(header.alignment.into()));
-                let salt = ChecksumSalt { incarnation: header.incarnation, segment: 1, position: *position };
+                let salt =
+                    ChecksumSalt { incarnation: header.incarnation, segment_id: 1, position: *position };
                 let at = usize::try_from(*position).expect("the segment is in memory");
                 assert_canonical_encoding(block, &bytes[at..], &salt, header.alignment);
-                from = position + block.header.bytes();
+                from = position + block.header.unpadded_bytes();
             }
             ScanItem::Fault(fault) => {
                 assert!(
-                    fault.corruption.offset >= from && fault.corruption.offset < header.bytes,
+                    fault.corruption.offset >= from && fault.corruption.offset < header.file_bytes,
                     "{fault:?}"
                 );
             }

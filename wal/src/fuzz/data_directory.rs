@@ -35,7 +35,7 @@ pub(super) struct RecoveredState {
     pub(super) entries: Vec<Entry>,
     /// The recovered vote. `None` if the vote file is corrupt.
     pub(super) vote: Option<Vote>,
-    pub(super) commit: Index,
+    pub(super) commit_index: Index,
 }
 
 /// Builds a data directory from the input, and checks that recovery either rejects it or opens a consistent log.
@@ -77,8 +77,8 @@ fn decode_file(what: u8, sectors: usize, content: &[u8]) -> (String, Vec<u8>) {
     }
     if what & FIX_CHECKSUMS_FLAG != 0 {
         match number {
-            0..=5 | 10 => fix_checksums::segment(&mut bytes, id),
-            7..=9 => fix_checksums::sections(&mut bytes),
+            0..=5 | 10 => fix_checksums::fix_segment(&mut bytes, id),
+            7..=9 => fix_checksums::fix_sections(&mut bytes),
             _ => {}
         }
     }
@@ -109,15 +109,15 @@ pub(super) fn encode_file(what: u8, sectors: u8, content: &[u8]) -> Vec<u8> {
 /// Runs recovery on a directory. If it succeeds, the log must be consistent and durable, must match the inspection, and
 /// must accept new entries. If it fails, it must have changed nothing, and the inspection must have found the cause.
 pub(super) fn check_recovery(disk: &MemoryDisk, identity: &BrokerIdentity) -> Option<RecoveredState> {
-    let before = images(disk);
+    let before = file_contents(disk);
     let inspection = inspect(disk).ok();
-    let inspected = inspection.as_ref().map(visible);
-    assert_eq!(images(disk), before, "an inspection changes nothing");
+    let inspected = inspection.as_ref().map(visible_entries);
+    assert_eq!(file_contents(disk), before, "an inspection changes nothing");
     let opened = match open(Arc::new(disk.clone()), identity, small_settings()) {
         Ok(opened) => opened,
         Err(error) => {
             assert!(!matches!(error, OpenError::Sync(_)), "this disk does not fail");
-            assert_eq!(images(disk), before, "a failed recovery changes nothing: {error}");
+            assert_eq!(file_contents(disk), before, "a failed recovery changes nothing: {error}");
             let found = inspection.as_ref().map(InspectionReport::findings);
             assert!(
                 found.is_none_or(|found| !found.is_empty()),
@@ -129,10 +129,10 @@ pub(super) fn check_recovery(disk: &MemoryDisk, identity: &BrokerIdentity) -> Op
     let recovered = RecoveredState {
         entries: durable_entries(&opened.log),
         vote: known_vote(&opened.vote),
-        commit: opened.commit,
+        commit_index: opened.commit_index,
     };
     let last = assert_consistent_log(&opened.log, &recovered.entries, identity);
-    assert!(recovered.commit <= last.index && opened.log.commit() == recovered.commit);
+    assert!(recovered.commit_index <= last.index && opened.log.commit_index() == recovered.commit_index);
     if let (Some(inspection), Some(inspected)) = (&inspection, inspected) {
         assert_inspection_matches(inspection, &recovered, last, inspected, identity);
     }
@@ -150,7 +150,7 @@ fn reopen(disk: &MemoryDisk, identity: &BrokerIdentity) -> (Log, RecoveredState)
     let recovered = RecoveredState {
         entries: durable_entries(&opened.log),
         vote: known_vote(&opened.vote),
-        commit: opened.commit,
+        commit_index: opened.commit_index,
     };
     (opened.log, recovered)
 }
@@ -161,7 +161,7 @@ fn check_appends_survive_crash(
     identity: &BrokerIdentity,
     (mut log, mut recovered): (Log, RecoveredState),
 ) {
-    let last = log.last();
+    let last = log.last_entry_id();
     if let Some(vote) = &mut recovered.vote
         && vote.term < u64::MAX
     {
@@ -201,7 +201,7 @@ pub(super) fn flush(log: &mut Log, mut each: impl FnMut(&Log)) {
 
 /// Returns all durable entries.
 pub(super) fn durable_entries(log: &Log) -> Vec<Entry> {
-    log.entries(1, log.durable() + 1, u64::MAX).expect("recovered entries are readable")
+    log.entries(1, log.durable_index() + 1, u64::MAX).expect("recovered entries are readable")
 }
 
 fn known_vote(state: &RecoveredVote) -> Option<Vote> {
@@ -212,23 +212,23 @@ fn known_vote(state: &RecoveredVote) -> Option<Vote> {
 }
 
 /// Returns the content of every file of a directory.
-pub(super) fn images(disk: &MemoryDisk) -> BTreeMap<String, Vec<u8>> {
+pub(super) fn file_contents(disk: &MemoryDisk) -> BTreeMap<String, Vec<u8>> {
     let names = disk.list().expect("this disk does not fail");
-    names.into_iter().filter_map(|name| Some((name.clone(), disk.image(&name)?))).collect()
+    names.into_iter().filter_map(|name| Some((name.clone(), disk.file_content(&name)?))).collect()
 }
 
 /// Checks that the indexes, terms, positions and chained checksums of the entries are consistent. Returns the last
 /// position.
 fn assert_consistent_log(log: &Log, entries: &[Entry], identity: &BrokerIdentity) -> EntryId {
-    let mut last = EntryId::start(&identity.cluster);
+    let mut last = EntryId::before_first_entry(&identity.cluster);
     for entry in entries {
         assert_eq!(entry.index, last.index + 1, "indexes are contiguous from 1");
         assert!(entry.term >= last.term, "terms never decrease");
-        last = last.advance(entry);
-        assert_eq!(log.position(entry.index).expect("it was just read"), Some(last));
+        last = last.successor(entry);
+        assert_eq!(log.entry_id(entry.index).expect("it was just read"), Some(last));
         assert_eq!(log.term(entry.index), Some(entry.term));
     }
-    assert_eq!((log.last(), log.durable()), (last, last.index));
+    assert_eq!((log.last_entry_id(), log.durable_index()), (last, last.index));
     last
 }
 
@@ -244,7 +244,7 @@ fn assert_inspection_matches(
     if inspection.identity() != Some(identity) {
         return;
     }
-    assert_eq!((inspection.last(), inspection.commit()), (last, recovered.commit));
+    assert_eq!((inspection.last_entry(), inspection.commit_index()), (last, recovered.commit_index));
     assert!(
         !has_segment_findings(inspection.findings()),
         "an opened log has valid segments: {:?}",
@@ -252,24 +252,24 @@ fn assert_inspection_matches(
     );
     let (inspected, chains): (Vec<Entry>, Vec<u32>) = inspected.into_iter().unzip();
     assert_eq!(inspected, recovered.entries, "the inspection yields the visible entries");
-    assert_eq!(chains.last().copied().unwrap_or(last.chain), last.chain);
+    assert_eq!(chains.last().copied().unwrap_or(last.chained_crc), last.chained_crc);
     if inspection.vote().is_some() {
         assert_eq!(inspection.vote(), recovered.vote);
     }
 }
 
 fn has_segment_findings(findings: &CorruptionFindings) -> bool {
-    findings.listed().iter().any(|corruption| segment::parse_file_name(&corruption.file).is_some())
+    findings.first_findings().iter().any(|corruption| segment::parse_file_name(&corruption.file).is_some())
 }
 
 /// Returns the entries of the inspected log that are not hidden.
-fn visible(inspection: &InspectionReport) -> Vec<(Entry, u32)> {
+fn visible_entries(inspection: &InspectionReport) -> Vec<(Entry, u32)> {
     let mut entries = Vec::new();
     for item in inspection.iter_raw(0).flatten() {
         if let RawLogItem::Entry(inspected) = item
-            && !inspected.hidden
+            && !inspected.is_hidden_by_truncation
         {
-            entries.push((inspected.entry, inspected.chain));
+            entries.push((inspected.entry, inspected.chained_crc));
         }
     }
     entries

@@ -23,7 +23,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    data_directory::{RecoveredState, check_recovery, durable_entries, flush, images},
+    data_directory::{RecoveredState, check_recovery, durable_entries, file_contents, flush},
     identity, small_settings,
 };
 use crate::{
@@ -41,28 +41,32 @@ type FileImages = BTreeMap<String, Vec<u8>>;
 struct LogHistory {
     disk: MemoryDisk,
     /// The entries after each sync, in the order of the syncs.
-    states: Vec<Vec<Entry>>,
+    entries_after_each_sync: Vec<Vec<Entry>>,
     votes: Vec<Vote>,
     /// The files after each sync.
-    snapshots: Vec<FileImages>,
+    files_after_each_sync: Vec<FileImages>,
 }
 
 /// The location of the last written block.
 struct LastBlock {
     file: String,
-    start: usize,
-    end: usize,
+    start_position: usize,
+    end_position: usize,
 }
 
 /// Writes a log, corrupts it as the input specifies, and checks the result of recovery.
 pub fn mutations(data: &[u8]) {
-    let (steps, mutations) = split(data);
-    let history = write(steps);
-    let last = history.snapshots.last().expect("the initial state was recorded");
+    let (steps, mutations) = split_script_and_mutations(data);
+    let history = write_scripted_log(steps);
+    let last = history.files_after_each_sync.last().expect("the initial state was recorded");
     let last_block = last_block(&history.disk);
     let mut files = last.clone();
     for mutation in mutations.chunks_exact(4).take(MUTATIONS_MAX) {
-        mutate(&mut files, &history.snapshots, [mutation[0], mutation[1], mutation[2], mutation[3]]);
+        corrupt_one_file(
+            &mut files,
+            &history.files_after_each_sync,
+            [mutation[0], mutation[1], mutation[2], mutation[3]],
+        );
     }
     let disk = MemoryDisk::new();
     for (name, content) in &files {
@@ -82,19 +86,19 @@ pub fn mutations(data: &[u8]) {
     );
 }
 
-fn split(data: &[u8]) -> (&[u8], &[u8]) {
+fn split_script_and_mutations(data: &[u8]) -> (&[u8], &[u8]) {
     let Some((steps, rest)) = data.split_first() else { return (&[], &[]) };
     rest.split_at((usize::from(*steps) % (STEPS_MAX + 1) * 2).min(rest.len()))
 }
 
 fn check_history(history: &LogHistory, untouched: bool, proven: bool, recovered: Option<RecoveredState>) {
-    let last = history.states.last().expect("the initial state was recorded");
+    let last = history.entries_after_each_sync.last().expect("the initial state was recorded");
     let Some(recovered) = recovered else {
         assert!(!untouched, "an unmodified log must open");
         return;
     };
     assert!(
-        history.states.contains(&recovered.entries),
+        history.entries_after_each_sync.contains(&recovered.entries),
         "a state that the log never had: {:?}",
         recovered.entries
     );
@@ -111,42 +115,46 @@ fn check_history(history: &LogHistory, untouched: bool, proven: bool, recovered:
 }
 
 /// Writes a log by executing `script`.
-fn write(script: &[u8]) -> LogHistory {
+fn write_scripted_log(script: &[u8]) -> LogHistory {
     let disk = MemoryDisk::new();
     BrokerIdentity::create(&disk, &identity()).expect("the disk is empty");
     let section = FileSection::new(1, Bytes::from_static(b"genesis"));
-    let chain = crate::chain_start(&identity().cluster);
-    let initial_checkpoint = Checkpoint { index: 0, term: 0, chain, sections: vec![section] };
+    let chained_crc = crate::initial_chained_crc(&identity().cluster);
+    let initial_checkpoint = Checkpoint { index: 0, term: 0, chained_crc, sections: vec![section] };
     initial_checkpoint.save(&disk, &IoPriority::high()).expect("this disk does not fail");
     let mut log = open(Arc::new(disk.clone()), &identity(), small_settings()).expect("the disk is empty").log;
-    let mut history =
-        LogHistory { disk, states: vec![Vec::new()], votes: vec![Vote::default()], snapshots: Vec::new() };
+    let mut history = LogHistory {
+        disk,
+        entries_after_each_sync: vec![Vec::new()],
+        votes: vec![Vote::default()],
+        files_after_each_sync: Vec::new(),
+    };
     flush(&mut log, |_| ());
-    history.record(&log);
+    history.record_synced_state(&log);
     let mut term = 1;
     for step in script.chunks_exact(2) {
-        do_step(&mut log, &mut term, step[0], step[1]);
-        flush(&mut log, |log| history.record(log));
+        run_script_step(&mut log, &mut term, step[0], step[1]);
+        flush(&mut log, |log| history.record_synced_state(log));
     }
-    history.record(&log);
+    history.record_synced_state(&log);
     history
 }
 
-fn do_step(log: &mut Log, term: &mut Term, kind: u8, argument: u8) {
+fn run_script_step(log: &mut Log, term: &mut Term, kind: u8, argument: u8) {
     let count = u64::from(argument & 3) + 1;
     let bytes = usize::from(argument >> 2) * 16;
     match kind % 8 {
         0..=2 => append(log, log.last_index(), count, bytes, *term),
         3 => {
             *term += 1;
-            let keep = log.last_index().saturating_sub(u64::from(kind >> 3) % 8).max(log.commit());
+            let keep = log.last_index().saturating_sub(u64::from(kind >> 3) % 8).max(log.commit_index());
             append(log, keep, count, bytes / 4, *term);
         }
         4 => {
             *term += 1;
             log.set_vote(Vote { term: *term, voted_for: count });
         }
-        5 => log.set_commit(log.last_index()),
+        5 => log.set_commit_index(log.last_index()),
         6 => log.request_sync_marker(),
         _ => append(log, log.last_index(), 1, 0, *term),
     }
@@ -166,10 +174,10 @@ fn append(log: &mut Log, keep: Index, count: u64, bytes: usize, term: Term) {
 }
 
 impl LogHistory {
-    fn record(&mut self, log: &Log) {
-        self.states.push(durable_entries(log));
+    fn record_synced_state(&mut self, log: &Log) {
+        self.entries_after_each_sync.push(durable_entries(log));
         self.votes.push(log.vote());
-        self.snapshots.push(images(&self.disk));
+        self.files_after_each_sync.push(file_contents(&self.disk));
     }
 }
 
@@ -179,9 +187,9 @@ fn last_block(disk: &MemoryDisk) -> Option<LastBlock> {
     let mut last = None;
     for item in inspection.iter_raw(0) {
         if let Ok(RawLogItem::Block(block)) = item {
-            let from = usize::try_from(block.offset).expect("the segment is in memory");
-            let to = from + usize::try_from(block.bytes).expect("the segment is in memory");
-            last = Some(LastBlock { file: block.file.to_string(), start: from, end: to });
+            let from = usize::try_from(block.file_offset).expect("the segment is in memory");
+            let to = from + usize::try_from(block.unpadded_bytes).expect("the segment is in memory");
+            last = Some(LastBlock { file: block.file.to_string(), start_position: from, end_position: to });
         }
     }
     last
@@ -191,13 +199,13 @@ impl LastBlock {
     /// Returns whether the block and the header of its segment are unchanged.
     fn is_intact(&self, files: &FileImages, written: &FileImages) -> bool {
         let (Some(now), Some(then)) = (files.get(&self.file), written.get(&self.file)) else { return false };
-        let parts = [0..segment::HEADER_BYTES, self.start..self.end];
+        let parts = [0..segment::HEADER_BYTES, self.start_position..self.end_position];
         now.len() == then.len() && parts.into_iter().all(|part| now[part.clone()] == then[part])
     }
 }
 
 /// Corrupts one file, simulating a disk fault or an operator's mistake.
-fn mutate(files: &mut FileImages, snapshots: &[FileImages], [kind, which, a, b]: [u8; 4]) {
+fn corrupt_one_file(files: &mut FileImages, snapshots: &[FileImages], [kind, which, a, b]: [u8; 4]) {
     let names: Vec<String> = files.keys().cloned().collect();
     let pick = |which: u8| names[usize::from(which) % names.len()].clone();
     if names.is_empty() {

@@ -51,9 +51,9 @@ fn check_vote(content: &[u8]) {
             assert_eq!(inspected, Some(found), "the inspection reports the vote that recovery would use");
             // Two updates replace all older copies, and a new read finds the new vote.
             let vote = Vote { term: found.vote.term.saturating_add(1), voted_for: 2 };
-            let next = VoteRecord { vote, newest: 7 };
+            let next = VoteRecord { vote, newest_segment_id: 7 };
             for _ in 0..2 {
-                let update = file.update(next);
+                let update = file.prepare_write(next);
                 update.write().and_then(|()| update.sync()).expect("this disk does not fail");
             }
             let (inspected, corruptions) =
@@ -67,7 +67,7 @@ fn check_vote(content: &[u8]) {
 pub fn sections(data: &[u8]) {
     check_sections(data);
     let mut sealed = data.to_vec();
-    fix_checksums::sections(&mut sealed);
+    fix_checksums::fix_sections(&mut sealed);
     check_sections(&sealed);
 }
 

@@ -28,7 +28,7 @@ mod seed_corpus;
 pub use blocks::{block, segment};
 pub use data_directory::directory;
 pub use disk_corruption::mutations;
-pub use fix_checksums::sections as seal_sections;
+pub use fix_checksums::fix_sections as seal_sections;
 pub use metadata_files::{sections, vote};
 pub use seed_corpus::seeds;
 
@@ -56,5 +56,5 @@ fn identity() -> BrokerIdentity {
 
 /// Settings with segments so small that a few entries fill one.
 fn small_settings() -> LogSettings {
-    LogSettings { segment_bytes: 4096, block_bytes_max: 1500, alignment: 512, spares: 2 }
+    LogSettings { segment_bytes: 4096, block_bytes_max: 1500, alignment: 512, spare_segments: 2 }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    data_directory::{encode_file, encode_segment, flush, images},
+    data_directory::{encode_file, encode_segment, file_contents, flush},
     identity, small_settings,
 };
 use crate::{BrokerIdentity, Checkpoint, FileSection, IoPriority, Vote, disk::memory::MemoryDisk, open};
@@ -14,7 +14,7 @@ use crate::{BrokerIdentity, Checkpoint, FileSection, IoPriority, Vote, disk::mem
 #[must_use]
 pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let disk = sample_disk();
-    let files = images(&disk);
+    let files = file_contents(&disk);
     let segment = |id: u64| &files[&crate::format::segment::file_name(id)];
     let vote = &files["vote"];
     let votes: Vec<u8> = (0..4).flat_map(|page| &vote[page * 4096..][..48]).copied().collect();
@@ -40,19 +40,19 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         ("wal_sections", "checkpoint", files[initial_checkpoint].clone()),
         ("wal_directory", "whole", whole),
         ("wal_directory", "sealed", sealed),
-        ("wal_mutations", "none", script(&[])),
-        ("wal_mutations", "flip", script(&[0, 2, 2, 10])),
-        ("wal_mutations", "zeroed", script(&[1, 3, 1, 0, 1, 2, 1, 0])),
-        ("wal_mutations", "misdirected", script(&[3, 2, 1, 3])),
-        ("wal_mutations", "stale", script(&[5, 2, 2, 1, 10, 3, 0, 4])),
-        ("wal_mutations", "lost", script(&[8, 3, 0, 0])),
-        ("wal_mutations", "resized", script(&[6, 2, 9, 1, 7, 3, 9, 1])),
+        ("wal_mutations", "none", script_with_mutations(&[])),
+        ("wal_mutations", "flip", script_with_mutations(&[0, 2, 2, 10])),
+        ("wal_mutations", "zeroed", script_with_mutations(&[1, 3, 1, 0, 1, 2, 1, 0])),
+        ("wal_mutations", "misdirected", script_with_mutations(&[3, 2, 1, 3])),
+        ("wal_mutations", "stale", script_with_mutations(&[5, 2, 2, 1, 10, 3, 0, 4])),
+        ("wal_mutations", "lost", script_with_mutations(&[8, 3, 0, 0])),
+        ("wal_mutations", "resized", script_with_mutations(&[6, 2, 9, 1, 7, 3, 9, 1])),
     ]
 }
 
 /// Returns a script with appends, a new segment, a vote, a conflict, a commit and a sync marker, followed by
 /// `mutations`.
-fn script(mutations: &[u8]) -> Vec<u8> {
+fn script_with_mutations(mutations: &[u8]) -> Vec<u8> {
     let steps = [0, 0x23, 4, 1, 0, 0xF3, 1, 0xF1, 5, 0, 0, 0x41, 3 | 2 << 3, 0x42, 2, 9, 6, 0, 7, 0];
     [&[steps.len() as u8 / 2][..], &steps, mutations].concat()
 }
@@ -66,8 +66,10 @@ fn sample_disk() -> MemoryDisk {
         FileSection::new(1, Bytes::from_static(b"members")),
         FileSection::new(2, Bytes::from_static(b"settings")),
     ];
-    let chain = crate::chain_start(&identity().cluster);
-    Checkpoint { index: 0, term: 0, chain, sections }.save(&disk, &IoPriority::high()).expect(EXPECT_MESSAGE);
+    let chained_crc = crate::initial_chained_crc(&identity().cluster);
+    Checkpoint { index: 0, term: 0, chained_crc, sections }
+        .save(&disk, &IoPriority::high())
+        .expect(EXPECT_MESSAGE);
     let mut log = open(Arc::new(disk.clone()), &identity(), small_settings()).expect("the disk is empty").log;
     let entries = |from: u64, count: u64, term, bytes: usize| {
         let entry = |index: u64| crate::Entry {
@@ -85,7 +87,7 @@ fn sample_disk() -> MemoryDisk {
         log.set_vote(Vote { term, voted_for: 2 });
         flush(&mut log, |_| ());
     }
-    log.set_commit(8);
+    log.set_commit_index(8);
     log.request_sync_marker();
     flush(&mut log, |_| ());
     disk

@@ -35,23 +35,23 @@ pub struct RawBlock {
     /// Name of the segment.
     pub file: Arc<str>,
     /// Byte offset of the block in the file.
-    pub offset: u64,
+    pub file_offset: u64,
     /// Size of the block in bytes, without padding.
-    pub bytes: u64,
+    pub unpadded_bytes: u64,
     /// Whether the block continues its segment, or why it starts a new one.
     pub kind: BlockKind,
     /// Number of entries; a block with 0 entries is a sync marker.
-    pub entries: u32,
+    pub entry_count: u32,
     /// The entry that precedes the block.
-    pub previous: EntryId,
+    pub prev_entry: EntryId,
     /// Highest index that was synced when the block was written.
-    pub durable: Index,
+    pub durable_index: Index,
     /// Highest index that was known to be committed when the block was written.
-    pub commit: Index,
+    pub commit_index: Index,
     /// Checksum of the block.
     pub crc: u32,
     /// Whether a truncation in a later segment hides the whole block.
-    pub hidden: bool,
+    pub is_hidden_by_truncation: bool,
 }
 
 /// An entry with its location on disk.
@@ -60,13 +60,13 @@ pub struct RawEntry {
     /// Name of the segment.
     pub file: Arc<str>,
     /// Byte offset of the entry's header in the file.
-    pub offset: u64,
+    pub file_offset: u64,
     /// The decoded log entry.
     pub entry: Entry,
     /// Chained checksum of the entry.
-    pub chain: u32,
+    pub chained_crc: u32,
     /// Whether a truncation in a later segment hides the entry.
-    pub hidden: bool,
+    pub is_hidden_by_truncation: bool,
 }
 
 /// A position where a valid block was expected but not found: a torn write or corruption.
@@ -77,7 +77,7 @@ pub struct RawInvalidBlock {
     /// Whether a valid block follows in the same segment.
     pub is_followed_by_valid_block: bool,
     /// Whether a truncation in a later segment hides this position.
-    pub hidden: bool,
+    pub is_hidden_by_truncation: bool,
 }
 
 /// An iterator over all blocks, entries and faults of a log in file order, including hidden ones. Created by
@@ -111,17 +111,20 @@ impl<'a> RawLogIter<'a> {
     }
 
     /// Loads the next relevant segment. Returns `false` if there is none.
-    fn next_segment(&mut self) -> Result<bool, CorruptionDetails> {
+    fn load_next_segment(&mut self) -> Result<bool, CorruptionDetails> {
         let from = self.start_index;
-        let wanted = |used: &&UsedSegment| used.last.is_none_or(|last| last >= from);
+        let wanted = |used: &&UsedSegment| used.last_index.is_none_or(|last| last >= from);
         let Some(UsedSegment { handle, header, .. }) = self.segments.find(wanted) else { return Ok(false) };
-        let bytes = read_whole(&**handle)?;
-        let later = self.truncations.iter().filter(|truncation| truncation.segment > header.segment);
+        let bytes = read_whole_file(&**handle)?;
+        let later = self.truncations.iter().filter(|truncation| truncation.segment_id > header.segment_id);
         self.current = Some(CurrentSegment {
             file: handle.name().into(),
-            items: items(header, &bytes),
+            items: scan_items(header, &bytes),
             bytes,
-            last_visible_index: later.map(|truncation| truncation.last).min().unwrap_or(Index::MAX),
+            last_visible_index: later
+                .map(|truncation| truncation.last_kept_index)
+                .min()
+                .unwrap_or(Index::MAX),
         });
         Ok(true)
     }
@@ -137,7 +140,7 @@ impl Iterator for RawLogIter<'_> {
         }
         loop {
             let Some(current) = &mut self.current else {
-                match self.next_segment() {
+                match self.load_next_segment() {
                     Ok(true) => continue,
                     Ok(false) => return None,
                     Err(corruption) => return Some(Err(corruption)),
@@ -146,12 +149,14 @@ impl Iterator for RawLogIter<'_> {
             match current.items.next() {
                 None => self.current = None,
                 Some(ScanItem::Fault(fault)) => {
-                    return Some(Ok(RawLogItem::Fault(current.fault(fault, self.last_seen_index))));
+                    return Some(Ok(RawLogItem::Fault(
+                        current.raw_invalid_block(fault, self.last_seen_index),
+                    )));
                 }
                 Some(ScanItem::Block(position, block)) => {
-                    self.entries = current.entries(position, &block);
-                    self.last_seen_index = block.last.index;
-                    return Some(Ok(RawLogItem::Block(current.block(position, &block))));
+                    self.entries = current.raw_entries(position, &block);
+                    self.last_seen_index = block.last_entry.index;
+                    return Some(Ok(RawLogItem::Block(current.raw_block(position, &block))));
                 }
             }
         }
@@ -159,44 +164,45 @@ impl Iterator for RawLogIter<'_> {
 }
 
 impl CurrentSegment {
-    fn block(&self, position: u64, block: &Block) -> RawBlock {
+    fn raw_block(&self, position: u64, block: &Block) -> RawBlock {
         let Block { header, .. } = block;
         // A sync marker has no entries, so use the index of the entry before it.
-        let first = if header.entries == 0 { header.first_index - 1 } else { header.first_index };
+        let first = if header.entry_count == 0 { header.first_index - 1 } else { header.first_index };
         RawBlock {
             file: Arc::clone(&self.file),
-            offset: position,
-            bytes: header.bytes(),
+            file_offset: position,
+            unpadded_bytes: header.unpadded_bytes(),
             kind: header.kind,
-            entries: header.entries,
-            previous: header.predecessor(),
-            durable: header.durable,
-            commit: header.commit,
-            crc: block::stored_crc(&self.bytes[at(position)..]),
-            hidden: first > self.last_visible_index,
+            entry_count: header.entry_count,
+            prev_entry: header.predecessor(),
+            durable_index: header.durable_index,
+            commit_index: header.commit_index,
+            crc: block::stored_crc(&self.bytes[position_to_usize(position)..]),
+            is_hidden_by_truncation: first > self.last_visible_index,
         }
     }
 
-    fn entries(&self, position: u64, block: &Block) -> VecDeque<RawEntry> {
-        let mut offset = position + HEADER_BYTES as u64;
-        let mut entries = VecDeque::with_capacity(block.header.entries as usize);
-        for _ in 0..block.header.entries {
-            let head = entry::EntryHeader::decode(&self.bytes[at(offset)..]).expect("the block is valid");
-            let data_at = at(offset) + ENTRY_HEADER_BYTES;
-            let data = self.bytes.slice(data_at..data_at + head.length as usize);
+    fn raw_entries(&self, position: u64, block: &Block) -> VecDeque<RawEntry> {
+        let mut file_offset = position + HEADER_BYTES as u64;
+        let mut entries = VecDeque::with_capacity(block.header.entry_count as usize);
+        for _ in 0..block.header.entry_count {
+            let head = entry::EntryHeader::decode(&self.bytes[position_to_usize(file_offset)..])
+                .expect("the block is valid");
+            let data_at = position_to_usize(file_offset) + ENTRY_HEADER_BYTES;
+            let data = self.bytes.slice(data_at..data_at + head.payload_bytes as usize);
             entries.push_back(RawEntry {
                 file: Arc::clone(&self.file),
-                offset,
+                file_offset,
                 entry: Entry { index: head.index, term: head.term, kind: head.kind, data },
-                chain: head.chain,
-                hidden: head.index > self.last_visible_index,
+                chained_crc: head.chained_crc,
+                is_hidden_by_truncation: head.index > self.last_visible_index,
             });
-            offset += head.encoded_bytes();
+            file_offset += head.encoded_bytes();
         }
         entries
     }
 
-    fn fault(
+    fn raw_invalid_block(
         &self,
         InvalidBlock { corruption, is_proven_corrupt: proven }: InvalidBlock,
         reached: Index,
@@ -204,14 +210,14 @@ impl CurrentSegment {
         RawInvalidBlock {
             corruption,
             is_followed_by_valid_block: proven,
-            hidden: reached >= self.last_visible_index,
+            is_hidden_by_truncation: reached >= self.last_visible_index,
         }
     }
 }
 
-fn read_whole(handle: &dyn FixedSizeFile) -> Result<Bytes, CorruptionDetails> {
+fn read_whole_file(handle: &dyn FixedSizeFile) -> Result<Bytes, CorruptionDetails> {
     let mut bytes = Vec::new();
-    segment::read_whole(handle, &mut bytes).map_err(|source| CorruptionDetails {
+    segment::read_whole_file(handle, &mut bytes).map_err(|source| CorruptionDetails {
         file: handle.name().into(),
         offset: 0,
         expected: "readable data".into(),
@@ -220,10 +226,10 @@ fn read_whole(handle: &dyn FixedSizeFile) -> Result<Bytes, CorruptionDetails> {
     Ok(bytes.into())
 }
 
-fn items(header: &SegmentHeader, bytes: &Bytes) -> std::vec::IntoIter<ScanItem> {
+fn scan_items(header: &SegmentHeader, bytes: &Bytes) -> std::vec::IntoIter<ScanItem> {
     segment::scan(header, bytes).items.into_iter()
 }
 
-fn at(position: u64) -> usize {
+fn position_to_usize(position: u64) -> usize {
     usize::try_from(position).expect("the segment is in memory")
 }

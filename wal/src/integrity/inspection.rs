@@ -27,9 +27,9 @@ use crate::{
     },
     integrity::block_iterator::RawLogIter,
     recovery::{
-        detect_lost_segments::check_end,
+        detect_lost_segments::check_newest_segment_exists,
         replay::{FAULTS_MAX, LogReplay, Truncation},
-        segment_scan::{SegmentOwner, SegmentScanner, UsedSegment, segments_of},
+        segment_scan::{SegmentOwner, SegmentScanner, UsedSegment, segment_names_and_ids},
     },
 };
 
@@ -39,8 +39,8 @@ pub const FINDINGS_MAX: usize = FAULTS_MAX;
 /// The corruptions that an inspection found.
 #[derive(Clone, Debug, Default)]
 pub struct CorruptionFindings {
-    listed: Vec<CorruptionDetails>,
-    count: u64,
+    first_findings: Vec<CorruptionDetails>,
+    total_count: u64,
 }
 
 /// The result of an inspection.
@@ -50,11 +50,11 @@ pub struct InspectionReport {
     vote: Option<VoteRecord>,
     findings: CorruptionFindings,
     torn_write: Option<CorruptionDetails>,
-    lost_end: Option<CorruptionDetails>,
-    last: EntryId,
-    commit: Index,
+    lost_log_end: Option<CorruptionDetails>,
+    last_entry: EntryId,
+    commit_index: Index,
     used_segments: Vec<UsedSegment>,
-    spares: u64,
+    spare_segment_count: u64,
     truncations: Vec<Truncation>,
 }
 
@@ -78,28 +78,28 @@ pub enum InspectError {
 impl CorruptionFindings {
     /// Adds a finding.
     pub fn push(&mut self, corruption: CorruptionDetails) {
-        if self.listed.len() < FINDINGS_MAX {
-            self.listed.push(corruption);
+        if self.first_findings.len() < FINDINGS_MAX {
+            self.first_findings.push(corruption);
         }
-        self.count += 1;
+        self.total_count += 1;
     }
 
     /// Returns the first [`FINDINGS_MAX`] findings.
     #[must_use]
-    pub fn listed(&self) -> &[CorruptionDetails] {
-        &self.listed
+    pub fn first_findings(&self) -> &[CorruptionDetails] {
+        &self.first_findings
     }
 
     /// Returns the total number of findings.
     #[must_use]
-    pub fn count(&self) -> u64 {
-        self.count
+    pub fn total_count(&self) -> u64 {
+        self.total_count
     }
 
     /// Returns whether there are no findings.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.count == 0
+        self.total_count == 0
     }
 }
 
@@ -111,26 +111,30 @@ impl CorruptionFindings {
 /// files. A problem with a single file is a finding, not an error.
 pub fn inspect(disk: &dyn Disk) -> Result<InspectionReport, InspectError> {
     let names = disk.list().map_err(|source| InspectError::List { source })?;
-    let has_segments = segments_of(&names).next().is_some();
-    if !has_segments && checkpoint::indexes(&names).next().is_none() && !has(&names, identity_file::NAME) {
+    let has_segments = segment_names_and_ids(&names).next().is_some();
+    if !has_segments
+        && checkpoint::indexes_in_file_names(&names).next().is_none()
+        && !contains_name(&names, identity_file::NAME)
+    {
         return Err(InspectError::NoData);
     }
     let mut findings = CorruptionFindings::default();
-    let was_started = has_segments || has(&names, vote_file::NAME);
+    let was_started = has_segments || contains_name(&names, vote_file::NAME);
     let identity = check_identity(disk, was_started, &mut findings);
-    let owner = identity.as_ref().and_then(owner).or_else(|| first_owner(disk, &names));
+    let owner =
+        identity.as_ref().and_then(expected_segment_owner).or_else(|| first_segment_owner(disk, &names));
     let mut vote = owner.and_then(|owner| check_vote(disk, &names, owner.incarnation, &mut findings));
     // If the owner is unknown because no segment has a readable header, scan with a placeholder owner: segment files
     // may still exist.
     let start = owner.unwrap_or(SegmentOwner { cluster: [0; 16], incarnation: [0; 16] });
     let (scanner, used, corruptions, more) = scan_segments(disk, &names, start);
     let SegmentScanner { replay, blank_segments: blank, .. } = &scanner;
-    let end = owner.map_or(Ok(0), |owner| check_end(disk, &names, owner.incarnation));
-    let lost_end = match end.and_then(|in_use| scanner.check_not_zeroed(in_use)) {
+    let end = owner.map_or(Ok(0), |owner| check_newest_segment_exists(disk, &names, owner.incarnation));
+    let lost_log_end = match end.and_then(|in_use| scanner.check_not_zeroed(in_use)) {
         Err(OpenError::EndLost(corruption)) => Some(corruption),
         _ => None,
     };
-    lost_end.clone().into_iter().for_each(|corruption| findings.push(corruption));
+    lost_log_end.clone().into_iter().for_each(|corruption| findings.push(corruption));
     if let Some(Err(corruption)) =
         vote.map(|record| vote_file::check_not_stale(record.vote, replay.highest_term_entry))
     {
@@ -139,15 +143,15 @@ pub fn inspect(disk: &dyn Disk) -> Result<InspectionReport, InspectError> {
     }
     check_checkpoints(disk, &names, owner.map(|_| replay), &mut findings);
     corruptions.into_iter().for_each(|corruption| findings.push(corruption));
-    findings.count += more;
+    findings.total_count += more;
     Ok(InspectionReport {
         identity,
         vote,
         torn_write: replay.torn_write().cloned(),
-        lost_end,
-        last: replay.last,
-        commit: replay.commit,
-        spares: blank.len() as u64 + u64::from(scanner.has_unfinished()),
+        lost_log_end,
+        last_entry: replay.last_entry,
+        commit_index: replay.commit_index,
+        spare_segment_count: blank.len() as u64 + u64::from(scanner.has_unfinished_segment()),
         truncations: replay.truncations.clone(),
         used_segments: used,
         findings,
@@ -159,7 +163,7 @@ pub(crate) fn check_metadata_files(disk: &dyn Disk, incarnation: [u8; 16]) -> Ve
     let (names, mut findings) = (disk.list().unwrap_or_default(), CorruptionFindings::default());
     check_checkpoints(disk, &names, None, &mut findings);
     check_vote(disk, &names, incarnation, &mut findings);
-    findings.listed
+    findings.first_findings
 }
 
 impl InspectionReport {
@@ -177,8 +181,8 @@ impl InspectionReport {
 
     /// Returns the id of the newest segment in use according to the vote file, or 0 if it is unknown.
     #[must_use]
-    pub fn newest_segment(&self) -> u64 {
-        self.vote.map_or(0, |record| record.newest)
+    pub fn newest_segment_id(&self) -> u64 {
+        self.vote.map_or(0, |record| record.newest_segment_id)
     }
 
     /// Returns the corruptions that were found.
@@ -196,40 +200,40 @@ impl InspectionReport {
     /// Returns the finding that the newest segments of the log are missing, if there is one. This directory alone
     /// cannot show which entries were lost.
     #[must_use]
-    pub fn lost_end(&self) -> Option<&CorruptionDetails> {
-        self.lost_end.as_ref()
+    pub fn lost_log_end(&self) -> Option<&CorruptionDetails> {
+        self.lost_log_end.as_ref()
     }
 
     /// Returns the findings in segments, including missing segments before the last one, but excluding a lost end of
     /// the log.
     pub fn corrupt_segments(&self) -> impl Iterator<Item = &CorruptionDetails> {
-        let listed = self.findings.listed.iter();
-        listed.filter(|corruption| corruption.is_in_log() && Some(*corruption) != self.lost_end.as_ref())
+        let listed = self.findings.first_findings.iter();
+        listed.filter(|corruption| corruption.is_in_log() && Some(*corruption) != self.lost_log_end.as_ref())
     }
 
     /// Returns the last entry that recovery would restore. If there are findings, returns the last entry before the
     /// first finding.
     #[must_use]
-    pub fn last(&self) -> EntryId {
-        self.last
+    pub fn last_entry(&self) -> EntryId {
+        self.last_entry
     }
 
-    /// Returns the highest commit index in the blocks up to [`Self::last`].
+    /// Returns the highest commit index in the blocks up to [`Self::last_entry`].
     #[must_use]
-    pub fn commit(&self) -> Index {
-        self.commit
+    pub fn commit_index(&self) -> Index {
+        self.commit_index
     }
 
     /// Returns the number of segments that hold blocks or other data.
     #[must_use]
-    pub fn segments(&self) -> u64 {
+    pub fn used_segment_count(&self) -> u64 {
         self.used_segments.len() as u64
     }
 
     /// Returns the number of spare segments.
     #[must_use]
-    pub fn spares(&self) -> u64 {
-        self.spares
+    pub fn spare_segment_count(&self) -> u64 {
+        self.spare_segment_count
     }
 
     /// Iterates over all blocks and entries in file order, including hidden ones. Starts at the first segment that has
@@ -240,19 +244,19 @@ impl InspectionReport {
     }
 }
 
-fn has(names: &[String], name: &str) -> bool {
+fn contains_name(names: &[String], name: &str) -> bool {
     names.iter().any(|found| found == name)
 }
 
 /// Returns the cluster id and incarnation that all segments must have, or `None` if no broker was ever started on the
 /// directory.
-fn owner(identity: &BrokerIdentity) -> Option<SegmentOwner> {
+fn expected_segment_owner(identity: &BrokerIdentity) -> Option<SegmentOwner> {
     identity.incarnation.map(|incarnation| SegmentOwner { cluster: identity.cluster, incarnation })
 }
 
 /// Returns the cluster id and incarnation recorded in the first segment with a valid header.
-fn first_owner(disk: &dyn Disk, names: &[String]) -> Option<SegmentOwner> {
-    segments_of(names).find_map(|(name, id)| {
+fn first_segment_owner(disk: &dyn Disk, names: &[String]) -> Option<SegmentOwner> {
+    segment_names_and_ids(names).find_map(|(name, id)| {
         let region = disk.open(name).ok()?;
         let mut head = [0; segment::HEADER_BYTES];
         region.read_into(0, &mut head).ok()?;
@@ -299,18 +303,18 @@ fn check_checkpoints(
     replay: Option<&LogReplay>,
     findings: &mut CorruptionFindings,
 ) {
-    if checkpoint::indexes(names).next().is_none() {
+    if checkpoint::indexes_in_file_names(names).next().is_none() {
         let (expected, found) = ("the initial checkpoint".into(), "no file".into());
         findings.push(CorruptionDetails { file: checkpoint::file_name(0), offset: 0, expected, found });
     }
-    for index in checkpoint::indexes(names) {
+    for index in checkpoint::indexes_in_file_names(names) {
         let file = checkpoint::file_name(index);
         match Checkpoint::load(disk, index) {
             Ok(None) => {}
             Ok(Some(checkpoint)) => {
                 // An entry that cannot be read is already a finding of its segment.
-                let logged = replay.and_then(|replay| replay.position(index).ok().flatten());
-                let recorded = checkpoint.position();
+                let logged = replay.and_then(|replay| replay.entry_id(index).ok().flatten());
+                let recorded = checkpoint.last_entry();
                 if let Some(logged) = logged.filter(|logged| *logged != recorded) {
                     let expected = format!("a checkpoint at the log's entry {logged:?}");
                     findings.push(CorruptionDetails {
@@ -336,10 +340,10 @@ fn check_vote(
     incarnation: [u8; 16],
     findings: &mut CorruptionFindings,
 ) -> Option<VoteRecord> {
-    if !has(names, vote_file::NAME) {
+    if !contains_name(names, vote_file::NAME) {
         // The vote file is created before the first segment.
-        if segments_of(names).next().is_some() {
-            findings.push(vote_file::missing());
+        if segment_names_and_ids(names).next().is_some() {
+            findings.push(vote_file::missing_file_corruption());
         }
         return None;
     }
@@ -350,7 +354,7 @@ fn check_vote(
             record
         }
         Err(source) => {
-            findings.push(unreadable(vote_file::NAME, &source));
+            findings.push(unreadable_file_corruption(vote_file::NAME, &source));
             None
         }
     }
@@ -358,14 +362,14 @@ fn check_vote(
 
 /// Scans all segments. The log may have been trimmed, provided that a checkpoint covers the missing entries.
 fn scan_segments(disk: &dyn Disk, names: &[String], owner: SegmentOwner) -> ScanOutcome {
-    let untrimmed = scan_trimmed_log(EntryId::start(&owner.cluster), disk, names, owner);
+    let untrimmed = scan_trimmed_log(EntryId::before_first_entry(&owner.cluster), disk, names, owner);
     if untrimmed.2.is_empty() {
         return untrimmed;
     }
     let latest_checkpoint =
         || Checkpoint::list(disk).ok()?.into_iter().find_map(|at| Checkpoint::load(disk, at).ok()?);
     let trimmed = latest_checkpoint().filter(|state| state.index > 0);
-    let trimmed = trimmed.map(|state| scan_trimmed_log(state.position(), disk, names, owner));
+    let trimmed = trimmed.map(|state| scan_trimmed_log(state.last_entry(), disk, names, owner));
     trimmed.filter(|trimmed| trimmed.2.len() < untrimmed.2.len()).unwrap_or(untrimmed)
 }
 
@@ -382,14 +386,14 @@ fn scan_trimmed_log(
 ) -> ScanOutcome {
     let mut scanner = SegmentScanner::new(owner, trimmed_to);
     let (mut used, mut segment_errors) = (Vec::new(), Vec::new());
-    for (name, id) in segments_of(names) {
+    for (name, id) in segment_names_and_ids(names) {
         let errors_before = segment_errors.len();
         segment_errors.extend(scanner.check_no_gap(id).err());
         segment_errors.extend(scanner.check_previous_finished().err());
         if segment_errors.len() > errors_before {
             scanner.replay.mark_file_lost();
         }
-        match scanner.add(disk, name, id) {
+        match scanner.scan_segment(disk, name, id) {
             Ok(found) => used.extend(found),
             Err(error) => {
                 segment_errors.push(to_corruption(error, name));
@@ -407,7 +411,7 @@ fn scan_trimmed_log(
 fn to_corruption(error: OpenError, name: &str) -> CorruptionDetails {
     let (offset, expected, found) = match error {
         OpenError::Corrupt(corruption) => return corruption,
-        OpenError::Io { source, .. } => return unreadable(name, &source),
+        OpenError::Io { source, .. } => return unreadable_file_corruption(name, &source),
         OpenError::WrongFormat { found, supported, .. } => {
             (entry::FORMAT_OFFSET, format!("a segment of format {supported}"), format!("format {found}"))
         }
@@ -426,7 +430,7 @@ fn to_corruption(error: OpenError, name: &str) -> CorruptionDetails {
     CorruptionDetails { file: name.into(), offset: offset as u64, expected, found }
 }
 
-fn unreadable(name: &str, source: &std::io::Error) -> CorruptionDetails {
+fn unreadable_file_corruption(name: &str, source: &std::io::Error) -> CorruptionDetails {
     let (expected, found) = ("readable data".into(), source.to_string());
     CorruptionDetails { file: name.into(), offset: 0, expected, found }
 }

@@ -10,7 +10,7 @@
 //!                   │               kept    gap   kept gap│
 //! ```
 //!
-//! [`RepairPlan::write`] fetches the missing entries from a [`RepairSource`]. It writes a new file with the same
+//! [`RepairPlan::execute`] fetches the missing entries from a [`RepairSource`]. It writes a new file with the same
 //! segment id, syncs it, reads it back, and only then renames it over the corrupt file. A crash leaves either the old
 //! or the new file. The new file is always larger than the old one, and its blocks may be larger too.
 //!
@@ -41,7 +41,7 @@ use crate::{
         salvage_entries::{SalvagedEntry, salvage_block, salvage_entries},
         segment_ranges::{SegmentFile, SegmentRanges},
     },
-    recovery::{detect_lost_segments::check_end, segment_scan::segments_of},
+    recovery::{detect_lost_segments::check_newest_segment_exists, segment_scan::segment_names_and_ids},
 };
 
 /// Suffix of the new file until it is complete. [`Disk::list`] omits such files.
@@ -80,14 +80,14 @@ impl RepairSource for std::vec::IntoIter<Entry> {
 pub struct RepairPlan {
     header: SegmentHeader,
     /// The highest commit index known from the local files.
-    commit: Index,
+    commit_index: Index,
     prev_entry: EntryId,
-    last: EntryId,
+    last_entry: EntryId,
     parts: Vec<RepairPart>,
     /// The later segments that hold only hidden entries.
     hidden_segments: Vec<SegmentHeader>,
     /// Whether this is a spare segment, with nothing written after its header.
-    is_spare: bool,
+    is_spare_segment: bool,
     /// Whether it is certain that no entries after `last` were lost.
     is_end_known: bool,
     /// Whether the repair also trims the log up to `prev_entry`.
@@ -149,14 +149,14 @@ impl RepairPlan {
     /// Plans the repair by reading the corrupt segment `file` and its neighbours. Changes nothing. `start` is the last
     /// included entry of one of the caller's checkpoints; it matters only if the log has been trimmed.
     ///
-    /// `file` may also be the missing segment that [precedes](Self::segment_before) the first existing one. The
+    /// `file` may also be the missing segment that [precedes](Self::segment_before_first) the first existing one. The
     /// repaired log then starts after `start`.
     ///
     /// # Errors
     /// Returns [`RepairError::NotASegment`] if `file` is not a segment name, [`RepairError::UnknownRange`] if the
     /// segment's range of entries cannot be determined, and [`RepairError::Read`] if a read fails or `identity` has no
     /// incarnation.
-    pub fn plan(
+    pub fn for_segment(
         disk: &dyn Disk,
         identity: &BrokerIdentity,
         start: EntryId,
@@ -167,87 +167,103 @@ impl RepairPlan {
         let incarnation = identity.incarnation.ok_or(OpenError::NoIncarnation { broker: identity.broker })?;
         let names = disk.list().map_err(|source| io_error("list", "the data directory", source))?;
         let state = start.index;
-        let is_complete = start.index == 0 || segments_of(&names).next().is_some_and(|(_, first)| first == 1);
-        let start = if is_complete { EntryId::start(&identity.cluster) } else { start };
+        let is_complete =
+            start.index == 0 || segment_names_and_ids(&names).next().is_some_and(|(_, first)| first == 1);
+        let start = if is_complete { EntryId::before_first_entry(&identity.cluster) } else { start };
         let header =
             SegmentHeader { cluster: identity.cluster, incarnation, ..infer_header(disk, &names, id)? };
-        let (bytes, is_complete_file) = read_salvageable(disk, file, header.bytes)?;
+        let (bytes, is_complete_file) = read_salvageable(disk, file, header.file_bytes)?;
         let salvaged = salvage_entries(&header, &bytes);
 
         let items = segment::scan(&header, &bytes).items;
         let is_corrupt =
             items.iter().any(|item| matches!(item, ScanItem::Fault(fault) if fault.is_proven_corrupt));
-        let first = bytes.slice(usize::try_from(header.first_position()).expect("within the file")..);
+        let first = bytes.slice(usize::try_from(header.first_block_position()).expect("within the file")..);
         let verified = verified_predecessor(&header, &first);
         // Only the checksum of the whole block confirms the term of its predecessor.
         let is_first_intact = matches!(items.first(), Some(ScanItem::Block(..)));
         let earlier = match verified {
             // The fault is in this segment, and its start is known, so the earlier segments need not be read.
             // With a corrupt header, a repair of the previous segment has not seen that start, and may end too early.
-            Some(end) if is_corrupt && is_first_intact && first_block(disk, id)?.is_some() => {
-                EarlierSegments { previous: None, end, committed: start }
+            Some(last_entry) if is_corrupt && is_first_intact && first_block(disk, id)?.is_some() => {
+                EarlierSegments { previous_file_name: None, last_entry, last_committed_entry: start }
             }
             _ => EarlierSegments::read(disk, &names, id, incarnation, start)?,
         };
         let claimed =
             first.first_chunk().and_then(|head| block::BlockHeader::decode(head, first.len() as u64).ok());
-        let claimed = claimed.map(|block| block.predecessor()).filter(|before| *before == earlier.end);
+        let claimed = claimed.map(|block| block.predecessor()).filter(|before| *before == earlier.last_entry);
         let before = match verified.or(claimed) {
-            Some(before) if before.is_same_entry(earlier.end) => earlier.end,
+            Some(before) if before.is_same_entry(earlier.last_entry) => earlier.last_entry,
             Some(before)
-                if !is_first_intact && before.index <= earlier.end.index && earlier.previous.is_some() =>
+                if !is_first_intact
+                    && before.index <= earlier.last_entry.index
+                    && earlier.previous_file_name.is_some() =>
             {
-                earlier.committed
+                earlier.last_committed_entry
             }
-            Some(before) if before.index <= earlier.end.index || earlier.previous.is_none() => before,
+            Some(before)
+                if before.index <= earlier.last_entry.index || earlier.previous_file_name.is_none() =>
+            {
+                before
+            }
             // The previous segment has lost its end, which recovery reports at the first block of this segment. Repair
             // the previous segment instead.
-            Some(_) => return Self::plan(disk, identity, start, earlier.previous.unwrap_or(file)),
+            Some(_) => {
+                return Self::for_segment(disk, identity, start, earlier.previous_file_name.unwrap_or(file));
+            }
             // Even if the unreadable first block was a truncation, it cannot have hidden committed entries.
-            None => earlier.committed,
+            None => earlier.last_committed_entry,
         };
         let blocks = items.into_iter().filter_map(|item| match item {
             ScanItem::Block(_, block) => Some(block),
             ScanItem::Fault(_) => None,
         });
         let blocks: Vec<block::Block> = blocks.collect();
-        let committed =
-            blocks.iter().map(|block| block.header.commit).chain([earlier.committed.index, state]);
-        let commit = committed.max().unwrap_or_default();
-        let last = blocks.last().map(|block| block.last);
-        let last = Self::last_visible(disk, &names, id, last, before)?;
+        let committed = blocks
+            .iter()
+            .map(|block| block.header.commit_index)
+            .chain([earlier.last_committed_entry.index, state]);
+        let commit_index = committed.max().unwrap_or_default();
+        let last = blocks.last().map(|block| block.last_entry);
+        let last = Self::last_visible_entry(disk, &names, id, last, before)?;
         // Detect a spare segment that lost its header. Like recovery, treat all zeros as unused, unless the vote file
         // records the segment as in use.
-        let in_use = check_end(disk, &names, incarnation).unwrap_or(0);
-        let is_spare = last.is_none()
+        let in_use = check_newest_segment_exists(disk, &names, incarnation).unwrap_or(0);
+        let is_spare_segment = last.is_none()
             && is_complete_file
             && id > in_use
             && segment::is_zero(&bytes[segment::HEADER_BYTES..]);
-        let last = if is_spare { Some(before) } else { last.filter(|last| last.index >= before.index) };
+        let last =
+            if is_spare_segment { Some(before) } else { last.filter(|last| last.index >= before.index) };
         let last = last.ok_or_else(|| RepairError::UnknownRange {
             file: file.into(),
             reason: "neither this segment nor a later one has a valid block".into(),
         })?;
-        let parts = parts(before, last, &salvaged);
-        let is_end_known = is_complete_file || Self::last_visible(disk, &names, id, None, before)?.is_some();
-        let hidden =
-            if is_spare { Vec::new() } else { Self::hidden_segments_after(disk, &names, &header, last)? };
+        let parts = split_into_repair_parts(before, last, &salvaged);
+        let is_end_known =
+            is_complete_file || Self::last_visible_entry(disk, &names, id, None, before)?.is_some();
+        let hidden = if is_spare_segment {
+            Vec::new()
+        } else {
+            Self::hidden_segments_after(disk, &names, &header, last)?
+        };
         Ok(Self {
             header,
             is_end_known,
-            commit,
+            commit_index,
             prev_entry: before,
-            last,
+            last_entry: last,
             parts,
             hidden_segments: hidden,
-            is_spare,
+            is_spare_segment,
             trims_log: false,
         })
     }
 
     /// Returns the last entry of segment `id` that no later segment hides. `last` is the last readable entry in that
     /// segment.
-    fn last_visible(
+    fn last_visible_entry(
         disk: &dyn Disk,
         names: &[String],
         id: u64,
@@ -255,7 +271,7 @@ impl RepairPlan {
         before: EntryId,
     ) -> Result<Option<EntryId>, OpenError> {
         let mut is_next = true;
-        for (_, later) in segments_of(names).filter(|(_, later)| *later > id) {
+        for (_, later) in segment_names_and_ids(names).filter(|(_, later)| *later > id) {
             let is_wanted = |kind| is_next || kind == BlockKind::Truncation;
             let Some((reason, predecessor)) = first_block_if(disk, later, is_wanted)? else {
                 // This is a spare segment, or another corrupt segment. If both segments are lost, the repaired segment
@@ -283,13 +299,13 @@ impl RepairPlan {
         last: EntryId,
     ) -> Result<Vec<SegmentHeader>, OpenError> {
         let mut between = Vec::new();
-        for (_, id) in segments_of(names).filter(|(_, id)| *id > header.segment) {
+        for (_, id) in segment_names_and_ids(names).filter(|(_, id)| *id > header.segment_id) {
             match first_block(disk, id)? {
                 Some((BlockKind::Truncation, predecessor)) if predecessor.index <= last.index => {
                     return Ok(between);
                 }
                 Some((_, predecessor)) if predecessor == last => break,
-                Some(_) | None => between.push(SegmentHeader { segment: id, ..*header }),
+                Some(_) | None => between.push(SegmentHeader { segment_id: id, ..*header }),
             }
         }
         Ok(Vec::new())
@@ -299,8 +315,8 @@ impl RepairPlan {
     ///
     /// # Errors
     /// Returns an I/O error if the directory cannot be listed.
-    pub fn segment_before(disk: &dyn Disk) -> io::Result<Option<String>> {
-        let first = segments_of(&disk.list()?).next().map(|(_, first)| first);
+    pub fn segment_before_first(disk: &dyn Disk) -> io::Result<Option<String>> {
+        let first = segment_names_and_ids(&disk.list()?).next().map(|(_, first)| first);
         Ok(first.filter(|first| *first > 1).map(|first| segment::file_name(first - 1)))
     }
 
@@ -321,14 +337,14 @@ impl RepairPlan {
     }
 
     /// Returns the valid entries that were salvaged from the segment, in order.
-    pub fn salvaged(&self) -> impl Iterator<Item = &Entry> {
+    pub fn salvaged_entries(&self) -> impl Iterator<Item = &Entry> {
         self.parts.iter().filter_map(|part| match part {
             RepairPart::Salvaged(entry, _) => Some(entry),
             RepairPart::Missing(_) => None,
         })
     }
 
-    /// Omits the entries up to `entry` from the repair. [`Self::write`] then also deletes the segments before it,
+    /// Omits the entries up to `entry` from the repair. [`Self::execute`] then also deletes the segments before it,
     /// possibly including the corrupt one. Before that call, the caller must store a checkpoint that needs none of
     /// these entries, and whose last entry is in this log.
     ///
@@ -351,8 +367,8 @@ impl RepairPlan {
 
     /// Returns the file name of the segment.
     #[must_use]
-    pub fn file(&self) -> String {
-        segment::file_name(self.header.segment)
+    pub fn file_name(&self) -> String {
+        segment::file_name(self.header.segment_id)
     }
 
     /// Fetches the missing entries, rewrites the segment, and atomically replaces the corrupt file. Returns the number
@@ -365,51 +381,53 @@ impl RepairPlan {
     /// - [`RepairError::Read`] or [`RepairError::Write`] if the disk fails.
     ///
     /// After an error, the corrupt file is still in place.
-    pub fn write(self, disk: &dyn Disk, source: &mut dyn RepairSource) -> Result<u64, RepairError> {
+    pub fn execute(self, disk: &dyn Disk, source: &mut dyn RepairSource) -> Result<u64, RepairError> {
         if !self.trims_log {
-            return self.rewrite(disk, source);
+            return self.rewrite_segment(disk, source);
         }
         let mut ranges =
             SegmentRanges::read(disk).map_err(|source| io_error("list", "the data directory", source))?;
-        ranges.verify_around(disk, self.prev_entry.index);
-        let first_needed =
-            ranges.newest_starting_by(self.prev_entry.index).map_or(0, |at| ranges.used[at].id);
-        let is_obsolete = self.last.index < self.prev_entry.index;
-        let first_kept = first_needed.max(self.header.segment + u64::from(is_obsolete));
-        let fetched = if first_kept == self.header.segment { self.rewrite(disk, source)? } else { 0 };
+        ranges.verify_first_blocks_around(disk, self.prev_entry.index);
+        let first_needed = ranges
+            .newest_starting_at_or_before(self.prev_entry.index)
+            .map_or(0, |at| ranges.used_segments[at].id);
+        let is_obsolete = self.last_entry.index < self.prev_entry.index;
+        let first_kept = first_needed.max(self.header.segment_id + u64::from(is_obsolete));
+        let fetched =
+            if first_kept == self.header.segment_id { self.rewrite_segment(disk, source)? } else { 0 };
         // Delete the oldest first. After a crash, recovery reports the remaining ones as corrupt again.
-        for start in ranges.used.iter().take_while(|start| start.id < first_kept) {
+        for start in ranges.used_segments.iter().take_while(|start| start.id < first_kept) {
             let name = segment::file_name(start.id);
             disk.remove(&name).map_err(|source| SyncError::new("remove", &name, source))?;
         }
         Ok(fetched)
     }
 
-    fn rewrite(mut self, disk: &dyn Disk, source: &mut dyn RepairSource) -> Result<u64, RepairError> {
-        let file = self.file();
+    fn rewrite_segment(mut self, disk: &dyn Disk, source: &mut dyn RepairSource) -> Result<u64, RepairError> {
+        let file = self.file_name();
         let (mut entries, mut fetched) = (Vec::new(), 0);
         for part in &self.parts {
             match part {
-                RepairPart::Salvaged(entry, position) => entries.push((entry.clone(), position.chain)),
+                RepairPart::Salvaged(entry, position) => entries.push((entry.clone(), position.chained_crc)),
                 RepairPart::Missing(gap) => {
                     fetched += gap.last_entry.index - gap.prev_entry.index;
-                    fetch(&file, *gap, source, &mut entries)?;
+                    fetch_gap_entries(&file, *gap, source, &mut entries)?;
                 }
             }
         }
         self.resize_to_fit(&entries)?;
         for header in std::mem::take(&mut self.hidden_segments).into_iter().rev() {
             let (parts, hidden) = (Vec::new(), Vec::new());
-            Self { header, prev_entry: self.last, parts, hidden_segments: hidden, ..self }
-                .replace(disk, &[])?;
+            Self { header, prev_entry: self.last_entry, parts, hidden_segments: hidden, ..self }
+                .replace_segment_file(disk, &[])?;
         }
-        self.replace(disk, &entries)?;
+        self.replace_segment_file(disk, &entries)?;
         Ok(fetched)
     }
 
     /// Writes a new segment file, verifies it, and renames it over the old one.
-    fn replace(&self, disk: &dyn Disk, entries: &[(Entry, u32)]) -> Result<(), RepairError> {
-        let file = self.file();
+    fn replace_segment_file(&self, disk: &dyn Disk, entries: &[(Entry, u32)]) -> Result<(), RepairError> {
+        let file = self.file_name();
         let unfinished = format!("{file}{TEMP_SUFFIX}");
         let failed = |operation| {
             let file = &file;
@@ -422,8 +440,9 @@ impl RepairPlan {
             // The temporary file exists only if an earlier repair was interrupted, so `NotFound` is fine.
             Ok(()) | Err(_) => {}
         }
-        let handle =
-            disk.create(&unfinished, self.header.bytes, &IoPriority::high()).map_err(failed("create"))?;
+        let handle = disk
+            .create(&unfinished, self.header.file_bytes, &IoPriority::high())
+            .map_err(failed("create"))?;
         handle.append_at(0, &[self.header.encode()]).map_err(failed("write"))?;
         self.write_blocks(&*handle, entries)?;
         handle.sync().map_err(failed("sync"))?;
@@ -440,19 +459,19 @@ impl RepairPlan {
         // `BLOCK_BYTES_MAX`. The last block is a sync marker.
         let blocks = 2 + 2 * (bytes / BLOCK_BYTES_MAX) as u64;
         let overhead =
-            self.header.first_position() + blocks * (BLOCK_HEADER_BYTES as u64 + u64::from(alignment));
+            self.header.first_block_position() + blocks * (BLOCK_HEADER_BYTES as u64 + u64::from(alignment));
         let needed = block::align_up(bytes as u64 + overhead, alignment);
         if needed > segment::SEGMENT_BYTES_MAX {
             let reason =
-                format!("its entries up to {} and those of later segments are lost", self.last.index);
-            return Err(RepairError::UnknownRange { file: self.file(), reason });
+                format!("its entries up to {} and those of later segments are lost", self.last_entry.index);
+            return Err(RepairError::UnknownRange { file: self.file_name(), reason });
         }
-        let bytes = self.header.bytes.max(needed);
+        let bytes = self.header.file_bytes.max(needed);
         // Change the file size, so that a segment table with the old block positions no longer matches (see
         // `segment_table.rs`).
         let more = bytes + u64::from(alignment);
-        self.header.bytes = match more <= segment::SEGMENT_BYTES_MAX {
-            _ if self.is_spare => bytes,
+        self.header.file_bytes = match more <= segment::SEGMENT_BYTES_MAX {
+            _ if self.is_spare_segment => bytes,
             true => more,
             false => bytes - u64::from(alignment),
         };
@@ -460,10 +479,10 @@ impl RepairPlan {
     }
 
     fn write_blocks(&self, handle: &dyn FixedSizeFile, entries: &[(Entry, u32)]) -> Result<(), RepairError> {
-        let (file, alignment) = (self.file(), self.header.alignment);
-        let (mut rest, mut position) = (entries, self.header.first_position());
+        let (file, alignment) = (self.file_name(), self.header.alignment);
+        let (mut rest, mut position) = (entries, self.header.first_block_position());
         let (mut before, mut reason) = (self.prev_entry, BlockKind::Truncation);
-        let mut marker_written = self.is_spare;
+        let mut marker_written = self.is_spare_segment;
         while !marker_written {
             let mut bytes = 0;
             let fitting = rest.iter().take_while(|(entry, _)| {
@@ -474,23 +493,26 @@ impl RepairPlan {
             let length: usize = block.iter().map(|(entry, _)| entry.encoded_bytes()).sum();
             let header = block::BlockHeader {
                 kind: reason,
-                entries: u32::try_from(block.len()).expect("a block is no larger than a segment"),
-                length: u32::try_from(length).expect("a block is no larger than a segment"),
-                segment: self.header.segment,
+                entry_count: u32::try_from(block.len()).expect("a block is no larger than a segment"),
+                entries_bytes: u32::try_from(length).expect("a block is no larger than a segment"),
+                segment_id: self.header.segment_id,
                 first_index: before.index + 1,
                 prev_term: before.term,
-                prev_chain: before.chain,
-                durable: before.index,
-                commit: self.commit.min(before.index),
+                prev_chained_crc: before.chained_crc,
+                durable_index: before.index,
+                commit_index: self.commit_index.min(before.index),
             };
-            let salt =
-                ChecksumSalt { incarnation: self.header.incarnation, segment: header.segment, position };
-            let end = block::align_up(position + header.bytes(), alignment);
+            let salt = ChecksumSalt {
+                incarnation: self.header.incarnation,
+                segment_id: header.segment_id,
+                position,
+            };
+            let end = block::align_up(position + header.unpadded_bytes(), alignment);
             let chunks = block::encode(&header, &salt, block, alignment);
             handle.append_at(position, &chunks).map_err(|source| SyncError::new("write", &file, source))?;
             match block.last() {
                 Some((entry, chain)) => {
-                    before = EntryId { index: entry.index, term: entry.term, chain: *chain };
+                    before = EntryId { index: entry.index, term: entry.term, chained_crc: *chain };
                 }
                 None => marker_written = true,
             }
@@ -501,12 +523,12 @@ impl RepairPlan {
 
     /// Reads the new file back and verifies it as recovery will.
     fn verify(&self, handle: &dyn FixedSizeFile) -> Result<(), RepairError> {
-        let (file, mut bytes) = (self.file(), Vec::new());
-        segment::read_whole(handle, &mut bytes).map_err(|source| io_error("read", &file, source))?;
+        let (file, mut bytes) = (self.file_name(), Vec::new());
+        segment::read_whole_file(handle, &mut bytes).map_err(|source| io_error("read", &file, source))?;
         let mut last = self.prev_entry;
         for item in segment::scan(&self.header, &bytes).items {
             match item {
-                ScanItem::Block(_, block) if block.header.predecessor() == last => last = block.last,
+                ScanItem::Block(_, block) if block.header.predecessor() == last => last = block.last_entry,
                 ScanItem::Block(position, _) => {
                     let reason = format!("the new file failed verification at byte {position}");
                     return Err(RepairError::UnknownRange { file, reason });
@@ -515,10 +537,10 @@ impl RepairPlan {
             }
         }
         let first = self.prev_entry.index + 1;
-        if last.is_same_entry(self.last) {
+        if last.is_same_entry(self.last_entry) {
             Ok(())
         } else {
-            Err(RepairError::EntryMismatch { file, first, last: self.last.index })
+            Err(RepairError::EntryMismatch { file, first, last: self.last_entry.index })
         }
     }
 }
@@ -527,11 +549,11 @@ impl RepairPlan {
 #[derive(Debug)]
 struct EarlierSegments<'a> {
     /// The name of the previous segment, if there is one.
-    previous: Option<&'a str>,
+    previous_file_name: Option<&'a str>,
     /// The last entry in the valid blocks of the previous segment, visible or not.
-    end: EntryId,
+    last_entry: EntryId,
     /// The last entry that is known to be committed.
-    committed: EntryId,
+    last_committed_entry: EntryId,
 }
 
 impl<'a> EarlierSegments<'a> {
@@ -542,12 +564,14 @@ impl<'a> EarlierSegments<'a> {
         incarnation: [u8; 16],
         start: EntryId,
     ) -> Result<Self, OpenError> {
-        let mut before: Vec<(&str, u64)> = segments_of(names).take_while(|(_, other)| *other < id).collect();
-        let previous = before.last().map(|(name, _)| *name);
+        let mut before: Vec<(&str, u64)> =
+            segment_names_and_ids(names).take_while(|(_, other)| *other < id).collect();
+        let previous_file_name = before.last().map(|(name, _)| *name);
         let (mut end, mut commit) = (None, None);
         while let Some((name, id)) = before.pop() {
-            let (handle, mut bytes) = (open(disk, name)?, Vec::new());
-            segment::read_whole(&*handle, &mut bytes).map_err(|source| io_error("read", name, source))?;
+            let (handle, mut bytes) = (open_file(disk, name)?, Vec::new());
+            segment::read_whole_file(&*handle, &mut bytes)
+                .map_err(|source| io_error("read", name, source))?;
             let DecodedHeader::Valid(header) = SegmentHeader::read(&bytes, id, handle.bytes()) else {
                 continue;
             };
@@ -558,26 +582,31 @@ impl<'a> EarlierSegments<'a> {
             });
             let blocks: Vec<block::Block> = blocks.collect();
             let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else { continue };
-            if previous == Some(name) {
-                end = Some(last.last);
+            if previous_file_name == Some(name) {
+                end = Some(last.last_entry);
             }
-            let commit = *commit.get_or_insert(last.header.commit);
-            let ends = blocks.iter().flat_map(|block| [block.header.predecessor(), block.last]);
+            let commit = *commit.get_or_insert(last.header.commit_index);
+            let ends = blocks.iter().flat_map(|block| [block.header.predecessor(), block.last_entry]);
             let found = ends.into_iter().find(|position| position.index == commit);
-            if first.header.first_index <= commit + 1 && commit <= last.last.index {
+            if first.header.first_index <= commit + 1 && commit <= last.last_entry.index {
                 let salvaged = salvage_entries(&header, &bytes.into());
-                let committed = found.or_else(|| salvaged.get(&commit).map(|salvaged| salvaged.id));
-                if let Some(committed) = committed {
-                    return Ok(Self { previous, end: end.unwrap_or(start), committed });
+                let last_committed_entry =
+                    found.or_else(|| salvaged.get(&commit).map(|salvaged| salvaged.id));
+                if let Some(last_committed_entry) = last_committed_entry {
+                    return Ok(Self {
+                        previous_file_name,
+                        last_entry: end.unwrap_or(start),
+                        last_committed_entry,
+                    });
                 }
             }
         }
-        Ok(Self { previous, end: end.unwrap_or(start), committed: start })
+        Ok(Self { previous_file_name, last_entry: end.unwrap_or(start), last_committed_entry: start })
     }
 }
 
 /// Fetches the entries of a gap from the source, verifies them, and appends them to `entries`.
-fn fetch(
+fn fetch_gap_entries(
     file: &str,
     gap: MissingEntryRange,
     source: &mut dyn RepairSource,
@@ -595,8 +624,8 @@ fn fetch(
             if entry.index != after.index + 1 || entry.term < after.term {
                 break;
             }
-            after = after.advance(&entry);
-            entries.push((entry, after.chain));
+            after = after.successor(&entry);
+            entries.push((entry, after.chained_crc));
         }
         if after.index < index {
             break;
@@ -615,21 +644,21 @@ fn fetch(
 /// Returns the header of segment `id`. If that header is unreadable, derives it from the nearest readable one: all
 /// segments have the same size and alignment unless the settings were changed.
 pub(crate) fn infer_header(disk: &dyn Disk, names: &[String], id: u64) -> Result<SegmentHeader, RepairError> {
-    let mut others: Vec<(&str, u64)> = segments_of(names).collect();
+    let mut others: Vec<(&str, u64)> = segment_names_and_ids(names).collect();
     others.sort_by_key(|(_, other)| other.abs_diff(id));
     for (name, other) in others {
-        let (handle, mut head) = (open(disk, name)?, [0; segment::HEADER_BYTES]);
+        let (handle, mut head) = (open_file(disk, name)?, [0; segment::HEADER_BYTES]);
         if handle.read_into(0, &mut head).is_ok()
             && let DecodedHeader::Valid(header) = SegmentHeader::read(&head, other, handle.bytes())
         {
-            return Ok(SegmentHeader { segment: id, ..header });
+            return Ok(SegmentHeader { segment_id: id, ..header });
         }
     }
     let reason = "no segment has a readable header".into();
     Err(RepairError::UnknownRange { file: segment::file_name(id), reason })
 }
 
-fn open(disk: &dyn Disk, name: &str) -> Result<Arc<dyn FixedSizeFile>, OpenError> {
+fn open_file(disk: &dyn Disk, name: &str) -> Result<Arc<dyn FixedSizeFile>, OpenError> {
     disk.open(name).map_err(|source| io_error("open", name, source))
 }
 
@@ -673,11 +702,11 @@ fn first_block_if(
     let first = file.first_block_header().map_err(failed)?;
     let Some(first) = first.filter(|first| is_wanted(first.kind)) else { return Ok(None) };
     let SegmentFile { handle, header } = file;
-    let position = header.first_position();
-    let mut bytes = vec![0; usize::try_from(first.bytes()).expect("a block fits into memory")];
+    let position = header.first_block_position();
+    let mut bytes = vec![0; usize::try_from(first.unpadded_bytes()).expect("a block fits into memory")];
     handle.read_into(position, &mut bytes).map_err(failed)?;
     let block =
-        block::read(&bytes, &ChecksumSalt { incarnation: header.incarnation, segment: id, position }).ok();
+        block::read(&bytes, &ChecksumSalt { incarnation: header.incarnation, segment_id: id, position }).ok();
     // If only some entries of the block are corrupt, a valid first entry still confirms the predecessor.
     let predecessor = block.map(|block| block.header.predecessor());
     Ok(predecessor
@@ -691,7 +720,7 @@ fn verified_predecessor(header: &SegmentHeader, from: &Bytes) -> Option<EntryId>
     let first = block::BlockHeader::decode(from.first_chunk()?, from.len() as u64).ok()?;
     let before = first.predecessor();
     // A misdirected write may have put a later block here.
-    let is_own = first.segment == header.segment && first.kind != BlockKind::Follows;
+    let is_own = first.segment_id == header.segment_id && first.kind != BlockKind::Follows;
     (is_own
         && salvage_block(&first, from)
             .next()
@@ -700,7 +729,11 @@ fn verified_predecessor(header: &SegmentHeader, from: &Bytes) -> Option<EntryId>
 }
 
 /// Splits the range from `before` to `last` into salvaged entries and the gaps between them.
-fn parts(before: EntryId, last: EntryId, salvaged: &BTreeMap<Index, SalvagedEntry>) -> Vec<RepairPart> {
+fn split_into_repair_parts(
+    before: EntryId,
+    last: EntryId,
+    salvaged: &BTreeMap<Index, SalvagedEntry>,
+) -> Vec<RepairPart> {
     let (mut parts, mut at) = (Vec::new(), before);
     while at.index < last.index {
         let mut rest = salvaged.range(at.index + 1..=last.index).map(|(_, salvaged)| salvaged);

@@ -58,7 +58,7 @@ impl SalvageCursor {
         Self {
             header,
             file,
-            position: header.first_position(),
+            position: header.first_block_position(),
             buffer: Bytes::new(),
             entries: VecDeque::new(),
         }
@@ -66,19 +66,19 @@ impl SalvageCursor {
 
     /// Returns the next valid entry in file order, or `None` at the end of the file.
     pub(crate) fn next_entry(&mut self) -> io::Result<Option<SalvagedEntry>> {
-        while self.entries.is_empty() && self.position < self.header.bytes {
-            self.fill(block::HEADER_BYTES)?;
-            let remaining = self.header.bytes - self.position;
+        while self.entries.is_empty() && self.position < self.header.file_bytes {
+            self.fill_buffer(block::HEADER_BYTES)?;
+            let remaining = self.header.file_bytes - self.position;
             let head = self.buffer.first_chunk().filter(|_| block::has_magic(&self.buffer));
             let block = head.and_then(|head| block::BlockHeader::decode(head, remaining).ok());
             let mut length = 1;
-            if let Some(block) = block.filter(|block| block.segment == self.header.segment) {
-                self.fill(block::HEADER_BYTES + block.length as usize)?;
+            if let Some(block) = block.filter(|block| block.segment_id == self.header.segment_id) {
+                self.fill_buffer(block::HEADER_BYTES + block.entries_bytes as usize)?;
                 self.entries.extend(salvage_block(&block, &self.buffer));
                 // Trust the block length only if valid entries fill it. Otherwise the length itself may be corrupt.
                 let verified: usize = self.entries.iter().map(|found| found.entry.encoded_bytes()).sum();
-                if verified == block.length as usize {
-                    length = block.bytes();
+                if verified == block.entries_bytes as usize {
+                    length = block.unpadded_bytes();
                 }
             }
             let step = block::align_up(length, self.header.alignment);
@@ -89,10 +89,10 @@ impl SalvageCursor {
     }
 
     /// Extends the buffer to at least `bytes` bytes, or to the end of the file.
-    fn fill(&mut self, bytes: usize) -> io::Result<()> {
+    fn fill_buffer(&mut self, bytes: usize) -> io::Result<()> {
         let buffered = self.buffer.len();
         let Some(file) = self.file.as_ref().filter(|_| buffered < bytes) else { return Ok(()) };
-        let remaining = (self.header.bytes - self.position) as usize;
+        let remaining = (self.header.file_bytes - self.position) as usize;
         let mut buffer = vec![0; bytes.max(READ_BYTES_MIN).min(remaining)];
         buffer[..buffered].copy_from_slice(&self.buffer);
         file.read_into(self.position + buffered as u64, &mut buffer[buffered..])?;
@@ -103,16 +103,17 @@ impl SalvageCursor {
 
 /// Returns the entries of the block at the start of `from` whose checksums verify.
 pub(crate) fn salvage_block(block: &block::BlockHeader, from: &Bytes) -> impl Iterator<Item = SalvagedEntry> {
-    let mut rest = from.slice(block::HEADER_BYTES..block::HEADER_BYTES + block.length as usize);
+    let mut rest = from.slice(block::HEADER_BYTES..block::HEADER_BYTES + block.entries_bytes as usize);
     let mut before = block.predecessor();
     let next = move || {
         let head =
             entry::EntryHeader::decode(&rest).filter(|head| head.encoded_bytes() <= rest.len() as u64)?;
-        let whole = rest.split_to(ENTRY_HEADER_BYTES + head.length as usize);
+        let whole = rest.split_to(ENTRY_HEADER_BYTES + head.payload_bytes as usize);
         let data = whole.slice(ENTRY_HEADER_BYTES..);
-        let position = EntryId { index: head.index, term: head.term, chain: head.chain };
+        let position = EntryId { index: head.index, term: head.term, chained_crc: head.chained_crc };
         let follows = head.index == before.index + 1 && head.term >= before.term;
-        let verifies = follows && entry::chain_of(before.chain, &head, &data) == head.chain;
+        let verifies =
+            follows && entry::chained_crc_from_header(before.chained_crc, &head, &data) == head.chained_crc;
         let entry = Entry { index: head.index, term: head.term, kind: head.kind, data };
         let salvaged = verifies.then_some(SalvagedEntry { prev_entry: before, entry, id: position });
         before = position;

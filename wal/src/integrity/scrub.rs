@@ -17,7 +17,7 @@ use crate::{
         segment_table::SegmentRow,
     },
     integrity::inspection::check_metadata_files,
-    recovery::segment_scan::segments_of,
+    recovery::segment_scan::segment_names_and_ids,
 };
 
 /// Size of one read in bytes, unless a single block is larger.
@@ -25,13 +25,13 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// Granularity of page cache eviction, in bytes.
 const PAGE_BYTES: u64 = 4096;
 
-/// An incremental verification of the checksums of a log's segments. Call [`Self::step`] until it returns `None`.
+/// An incremental verification of the checksums of a log's segments. Call [`Self::scrub_next_chunk`] until it returns `None`.
 #[derive(Debug)]
 pub struct Scrubber {
     disk: Arc<dyn Disk>,
     table: SegmentTable,
     /// Index of the table row that is being verified.
-    row: usize,
+    current_row_index: usize,
     /// The last entry verified, visible or not.
     last_verified: EntryId,
     cursor: Option<ScrubCursor>,
@@ -60,14 +60,21 @@ impl Scrubber {
         table: SegmentTable,
         found: Option<CorruptionDetails>,
     ) -> Self {
-        let reached = table.start;
-        Self { disk, table, row: 0, last_verified: reached, cursor: None, initial_corruption: found }
+        let reached = table.prev_entry;
+        Self {
+            disk,
+            table,
+            current_row_index: 0,
+            last_verified: reached,
+            cursor: None,
+            initial_corruption: found,
+        }
     }
 
     /// Returns the total size of the segments to verify, in bytes.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.table.rows.iter().map(|row| row.bytes).sum()
+    pub fn total_bytes(&self) -> u64 {
+        self.table.rows.iter().map(|row| row.file_bytes).sum()
     }
 
     /// Returns the corruptions in the checkpoints and the vote file.
@@ -83,17 +90,18 @@ impl Scrubber {
     /// # Errors
     /// Returns the location of the first corrupt or unreadable bytes in a segment. The next call continues with the
     /// next segment.
-    pub fn step(&mut self) -> Result<Option<u64>, CorruptionDetails> {
-        let row = self.row;
+    pub fn scrub_next_chunk(&mut self) -> Result<Option<u64>, CorruptionDetails> {
+        let row = self.current_row_index;
         self.verify_chunk().inspect_err(|_| {
             if let Some(corrupt_row) = self.table.rows.get(row) {
-                (self.row, self.last_verified, self.cursor) = (row + 1, corrupt_row.last, None);
+                (self.current_row_index, self.last_verified, self.cursor) =
+                    (row + 1, corrupt_row.last_entry, None);
             }
         })
     }
 
     fn verify_chunk(&mut self) -> Result<Option<u64>, CorruptionDetails> {
-        let Some(row) = self.table.rows.get(self.row) else {
+        let Some(row) = self.table.rows.get(self.current_row_index) else {
             return self.initial_corruption.take().map_or(Ok(None), Err);
         };
         let cursor = match self.cursor.take() {
@@ -102,15 +110,15 @@ impl Scrubber {
         };
         // The segment was trimmed after the scrub started.
         let Some(mut cursor) = cursor else {
-            (self.row, self.last_verified) = (self.row + 1, row.last);
+            (self.current_row_index, self.last_verified) = (self.current_row_index + 1, row.last_entry);
             return Ok(Some(0));
         };
-        let read = cursor.read(row, self.table.incarnation, &mut self.last_verified)?;
-        if self.last_verified.index < row.last.index {
+        let read = cursor.read_and_verify_chunk(row, self.table.incarnation, &mut self.last_verified)?;
+        if self.last_verified.index < row.last_entry.index {
             self.cursor = Some(cursor);
         } else {
             // Move on to the next segment. Any remaining entries in this one are hidden by a later truncation.
-            (self.row, self.last_verified) = (self.row + 1, row.last);
+            (self.current_row_index, self.last_verified) = (self.current_row_index + 1, row.last_entry);
         }
         Ok(Some(read))
     }
@@ -119,12 +127,14 @@ impl Scrubber {
 impl SegmentRow {
     /// Opens the segment file and returns a cursor at its first block, or `None` if the segment was trimmed.
     fn open_cursor(&self, disk: &dyn Disk) -> Result<Option<ScrubCursor>, CorruptionDetails> {
-        let name = segment::file_name(self.segment);
+        let name = segment::file_name(self.segment_id);
         match disk.open_cached(&name) {
             Ok(region) => {
                 let mut head = [0; segment::HEADER_BYTES];
-                region.read_into(0, &mut head).map_err(|source| unreadable(&name, 0, &source))?;
-                match SegmentHeader::read(&head, self.segment, region.bytes()) {
+                region
+                    .read_into(0, &mut head)
+                    .map_err(|source| unreadable_file_corruption(&name, 0, &source))?;
+                match SegmentHeader::read(&head, self.segment_id, region.bytes()) {
                     DecodedHeader::Valid(_) => Ok(Some(ScrubCursor {
                         handle: region,
                         position: self.alignment.into(),
@@ -145,21 +155,21 @@ impl SegmentRow {
                 }
             }
             Err(source) if source.kind() == io::ErrorKind::NotFound => {
-                let names = disk.list().map_err(|source| unreadable(&name, 0, &source))?;
-                let first = segments_of(&names).next().map(|(_, segment)| segment);
-                if first.is_some_and(|first| first > self.segment) {
+                let names = disk.list().map_err(|source| unreadable_file_corruption(&name, 0, &source))?;
+                let first = segment_names_and_ids(&names).next().map(|(_, segment)| segment);
+                if first.is_some_and(|first| first > self.segment_id) {
                     return Ok(None);
                 }
-                Err(unreadable(&name, 0, &source))
+                Err(unreadable_file_corruption(&name, 0, &source))
             }
-            Err(source) => Err(unreadable(&name, 0, &source)),
+            Err(source) => Err(unreadable_file_corruption(&name, 0, &source)),
         }
     }
 }
 
 impl ScrubCursor {
     /// Reads one chunk and verifies its blocks, up to the last entry of `row`.
-    fn read(
+    fn read_and_verify_chunk(
         &mut self,
         row: &SegmentRow,
         incarnation: [u8; 16],
@@ -171,12 +181,14 @@ impl ScrubCursor {
             .min(self.handle.bytes() - from);
         let mut bytes = vec![0; usize::try_from(length).expect("a chunk fits into memory")];
         let was_cached = self.handle.is_in_memory(from, length);
-        self.handle.read_into(from, &mut bytes).map_err(|source| unreadable(name, from, &source))?;
+        self.handle
+            .read_into(from, &mut bytes)
+            .map_err(|source| unreadable_file_corruption(name, from, &source))?;
         if !was_cached {
             let page = from / PAGE_BYTES * PAGE_BYTES;
             self.handle.evict(page, from + length - page);
         }
-        while reached.index < row.last.index {
+        while reached.index < row.last_entry.index {
             let rest = &bytes[usize::try_from(self.position - from).expect("within the chunk")..];
             let corruption = |FormatMismatch { expected, found }| CorruptionDetails {
                 file: name.into(),
@@ -191,11 +203,11 @@ impl ScrubCursor {
                 self.next_block_bytes = next_block_bytes;
                 break;
             }
-            let salt = ChecksumSalt { incarnation, segment: row.segment, position: self.position };
+            let salt = ChecksumSalt { incarnation, segment_id: row.segment_id, position: self.position };
             let block = block::read(rest, &salt).map_err(corruption)?;
-            check_continuity(&block, *reached, row.last).map_err(corruption)?;
-            *reached = block.last;
-            self.position = block::align_up(self.position + block.header.bytes(), row.alignment);
+            check_continuity(&block, *reached, row.last_entry).map_err(corruption)?;
+            *reached = block.last_entry;
+            self.position = block::align_up(self.position + block.header.unpadded_bytes(), row.alignment);
         }
         Ok(length)
     }
@@ -207,7 +219,7 @@ fn partial_block_size(from: &[u8], remaining: u64) -> Option<u64> {
         None => Some(HEADER_BYTES as u64),
         Some(head) => {
             let header = block::BlockHeader::decode(head, remaining).ok()?;
-            (header.bytes() > from.len() as u64).then(|| header.bytes())
+            (header.unpadded_bytes() > from.len() as u64).then(|| header.unpadded_bytes())
         }
     }
 }
@@ -222,16 +234,16 @@ fn check_continuity(block: &Block, reached: EntryId, last: EntryId) -> Result<()
             found: format!("one after {before:?}"),
         });
     }
-    if block.last.index == last.index && block.last != last {
+    if block.last_entry.index == last.index && block.last_entry != last {
         return Err(FormatMismatch {
             expected: format!("a block that ends with {last:?}"),
-            found: format!("{:?}", block.last),
+            found: format!("{:?}", block.last_entry),
         });
     }
     Ok(())
 }
 
-fn unreadable(file: &str, offset: u64, source: &io::Error) -> CorruptionDetails {
+fn unreadable_file_corruption(file: &str, offset: u64, source: &io::Error) -> CorruptionDetails {
     let expected = "readable data".into();
     CorruptionDetails { file: file.into(), offset, expected, found: source.to_string() }
 }

@@ -10,7 +10,7 @@ use crate::{
         vote_file,
     },
     integrity::repair::first_block,
-    recovery::segment_scan::segments_of,
+    recovery::segment_scan::segment_names_and_ids,
 };
 
 /// A segment file that has a valid header.
@@ -36,7 +36,7 @@ impl SegmentFile {
 
     /// Reads the header of the first block, without verifying it.
     pub(crate) fn first_block_header(&self) -> io::Result<Option<BlockHeader>> {
-        let position = self.header.first_position();
+        let position = self.header.first_block_position();
         let mut head = [0; block::HEADER_BYTES];
         self.handle.read_into(position, &mut head)?;
         Ok(BlockHeader::decode(&head, self.handle.bytes() - position).ok())
@@ -56,7 +56,7 @@ pub(crate) struct SegmentStart {
 #[derive(Debug)]
 pub(crate) struct SegmentRanges {
     /// The segments that may hold entries.
-    pub(crate) used: Vec<SegmentStart>,
+    pub(crate) used_segments: Vec<SegmentStart>,
     /// The last segments, which have no first block and were never used according to the vote file.
     spares: Vec<SegmentStart>,
 }
@@ -64,13 +64,13 @@ pub(crate) struct SegmentRanges {
 impl SegmentRanges {
     /// Reads two headers of each segment. An unreadable segment has an unknown start.
     pub(crate) fn read(disk: &dyn Disk) -> io::Result<Self> {
-        let mut used = Vec::new();
+        let mut used_segments = Vec::new();
         let mut incarnation = None;
-        for (_, id) in segments_of(&disk.list()?) {
+        for (_, id) in segment_names_and_ids(&disk.list()?) {
             let file = SegmentFile::open(disk, id).ok().flatten();
             incarnation = incarnation.or(file.as_ref().map(|file| file.header.incarnation));
             let block = file.and_then(|file| file.first_block_header().ok()?);
-            used.push(SegmentStart {
+            used_segments.push(SegmentStart {
                 id,
                 prev_entry: block.map(|block| block.predecessor()),
                 is_verified: false,
@@ -79,22 +79,26 @@ impl SegmentRanges {
         let vote = disk.read(vote_file::NAME).ok().flatten();
         let newest = vote.and_then(|content| vote_file::newest_segment(&content, incarnation?));
         let newest = newest.filter(|newest| *newest > 0).unwrap_or(u64::MAX);
-        let last_used = used.iter().rposition(|start| start.id <= newest || start.prev_entry.is_some());
-        let spares = used.split_off(last_used.map_or(0, |at| at + 1));
-        Ok(Self { used, spares })
+        let last_used =
+            used_segments.iter().rposition(|start| start.id <= newest || start.prev_entry.is_some());
+        let spares = used_segments.split_off(last_used.map_or(0, |at| at + 1));
+        Ok(Self { used_segments, spares })
     }
 
-    /// Returns the position in `used` of the newest segment whose first block follows entry `index` or an earlier one.
-    pub(crate) fn newest_starting_by(&self, index: Index) -> Option<usize> {
-        self.used.iter().rposition(|start| start.prev_entry.is_some_and(|before| before.index <= index))
+    /// Returns the position in `used_segments` of the newest segment whose first block follows entry `index` or an earlier one.
+    pub(crate) fn newest_starting_at_or_before(&self, index: Index) -> Option<usize> {
+        self.used_segments
+            .iter()
+            .rposition(|start| start.prev_entry.is_some_and(|before| before.index <= index))
     }
 
     /// Verifies the first blocks on both sides of entry `index`. Returns whether one of them was corrupt.
-    pub(crate) fn verify_around(&mut self, disk: &dyn Disk, index: Index) -> bool {
+    pub(crate) fn verify_first_blocks_around(&mut self, disk: &dyn Disk, index: Index) -> bool {
         let mut has_changed = false;
         loop {
-            let from = self.newest_starting_by(index);
-            let known = self.used[from.unwrap_or(0)..].iter_mut().filter(|start| start.prev_entry.is_some());
+            let from = self.newest_starting_at_or_before(index);
+            let known =
+                self.used_segments[from.unwrap_or(0)..].iter_mut().filter(|start| start.prev_entry.is_some());
             let mut nearest = known.take(1 + usize::from(from.is_some()));
             let Some(start) = nearest.find(|start| !start.is_verified) else { return has_changed };
             start.is_verified = true;
@@ -111,7 +115,7 @@ impl SegmentRanges {
 /// # Errors
 /// Returns an I/O error if the directory or the segment cannot be read.
 pub fn log_start(disk: &dyn Disk) -> io::Result<Option<EntryId>> {
-    let Some((_, id)) = segments_of(&disk.list()?).next() else { return Ok(None) };
+    let Some((_, id)) = segment_names_and_ids(&disk.list()?).next() else { return Ok(None) };
     Ok(first_block(disk, id).map_err(io::Error::other)?.map(|(_, before)| before))
 }
 

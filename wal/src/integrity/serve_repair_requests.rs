@@ -19,7 +19,7 @@ use crate::{
 pub struct SequentialReader {
     segments: SegmentRanges,
     /// The entry that precedes the next one to return.
-    position: EntryId,
+    prev_entry: EntryId,
     current: Option<VisibleEntries>,
 }
 
@@ -41,18 +41,18 @@ impl VisibleEntries {
 }
 
 impl SequentialReader {
-    /// Creates a reader for the entries after `position`. It may not see entries that are written later.
+    /// Creates a reader for the entries after `prev_entry`. It may not see entries that are written later.
     ///
     /// # Errors
     /// Returns an I/O error if the directory cannot be listed.
-    pub fn new(disk: &dyn Disk, position: EntryId) -> io::Result<Self> {
-        Ok(Self { segments: SegmentRanges::read(disk)?, position, current: None })
+    pub fn new(disk: &dyn Disk, prev_entry: EntryId) -> io::Result<Self> {
+        Ok(Self { segments: SegmentRanges::read(disk)?, prev_entry, current: None })
     }
 
     /// Returns the entry that precedes the next one to read.
     #[must_use]
-    pub fn position(&self) -> EntryId {
-        self.position
+    pub fn prev_entry(&self) -> EntryId {
+        self.prev_entry
     }
 
     /// Returns the next entries up to the index `until`. Stops once they have `bytes` bytes, or before an entry that is
@@ -60,9 +60,9 @@ impl SequentialReader {
     pub fn read(&mut self, disk: &dyn Disk, until: Index, bytes: usize) -> Vec<Entry> {
         let mut entries = Vec::new();
         let mut read_bytes = 0;
-        while self.position.index < until && read_bytes < bytes {
+        while self.prev_entry.index < until && read_bytes < bytes {
             let Some(next) = self.next_entry(disk) else { break };
-            self.position = next.id;
+            self.prev_entry = next.id;
             read_bytes += next.entry.encoded_bytes();
             entries.push(next.entry);
         }
@@ -70,24 +70,27 @@ impl SequentialReader {
     }
 
     fn next_entry(&mut self, disk: &dyn Disk) -> Option<SalvagedEntry> {
-        let next = self.current.as_mut().and_then(|current| current.next_after(self.position));
+        let next = self.current.as_mut().and_then(|current| current.next_after(self.prev_entry));
         // If the search fails, a corrupt block header may have misdirected it.
-        next.or_else(|| self.seek(disk))
-            .or_else(|| self.segments.verify_around(disk, self.position.index).then(|| self.seek(disk))?)
+        next.or_else(|| self.seek_next_entry(disk)).or_else(|| {
+            self.segments
+                .verify_first_blocks_around(disk, self.prev_entry.index)
+                .then(|| self.seek_next_entry(disk))?
+        })
     }
 
     /// Searches for the next entry in the segment that should hold it, and in the later ones whose start is unknown.
-    fn seek(&mut self, disk: &dyn Disk) -> Option<SalvagedEntry> {
+    fn seek_next_entry(&mut self, disk: &dyn Disk) -> Option<SalvagedEntry> {
         self.current = None;
-        let from = self.segments.newest_starting_by(self.position.index).unwrap_or(0);
+        let from = self.segments.newest_starting_at_or_before(self.prev_entry.index).unwrap_or(0);
         let mut last_index = Index::MAX;
-        for start in self.segments.used[from..].iter().rev() {
-            if let Some(before) = start.prev_entry.filter(|before| before.index > self.position.index) {
+        for start in self.segments.used_segments[from..].iter().rev() {
+            if let Some(before) = start.prev_entry.filter(|before| before.index > self.prev_entry.index) {
                 // The log continues in this segment. Entries beyond that point in earlier segments were truncated.
                 last_index = last_index.min(before.index);
             } else if let Ok(Some(cursor)) = open_cursor(disk, start.id) {
                 let mut entries = VisibleEntries { cursor, last_index };
-                if let Some(next) = entries.next_after(self.position) {
+                if let Some(next) = entries.next_after(self.prev_entry) {
                     self.current = Some(entries);
                     return Some(next);
                 }
@@ -125,9 +128,9 @@ pub enum EntryLookupResult {
 /// Returns an I/O error if the directory or a segment cannot be read.
 pub fn find_entry(disk: &dyn Disk, index: Index) -> io::Result<EntryLookupResult> {
     let mut segments = SegmentRanges::read(disk)?;
-    segments.verify_around(disk, index);
+    segments.verify_first_blocks_around(disk, index);
     let mut is_last = true;
-    for start in segments.used.iter().rev() {
+    for start in segments.used_segments.iter().rev() {
         match start.prev_entry {
             Some(before) if before.index == index => return Ok(EntryLookupResult::Found(before)),
             Some(before) if before.index > index => {

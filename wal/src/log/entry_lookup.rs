@@ -53,11 +53,11 @@ pub(super) enum PageAccess<'a> {
 /// - the bytes of the extent are never written again.
 #[derive(Debug)]
 pub(crate) struct SegmentExtent {
-    pub(crate) segment: u64,
+    pub(crate) segment_id: u64,
     pub(crate) handle: Arc<dyn FixedSizeFile>,
     pub(crate) alignment: u32,
-    pub(crate) first: Index,
-    pub(crate) last: EntryId,
+    pub(crate) first_index: Index,
+    pub(crate) last_entry: EntryId,
     /// The sparse index of the extent's blocks. It is shared with the segment tables that were built from this log.
     pub(crate) sparse_index: Arc<Vec<SparseIndexEntry>>,
 }
@@ -66,11 +66,11 @@ pub(crate) struct SegmentExtent {
 #[derive(Debug)]
 pub(crate) struct BlockLocation {
     pub(crate) handle: Arc<dyn FixedSizeFile>,
-    pub(crate) segment: u64,
+    pub(crate) segment_id: u64,
     pub(crate) alignment: u32,
     pub(crate) position: u64,
-    pub(crate) first: Index,
-    pub(crate) last: EntryId,
+    pub(crate) first_index: Index,
+    pub(crate) last_entry: EntryId,
 }
 
 /// Maps the first index of a block to the block's byte offset in its segment.
@@ -83,14 +83,14 @@ pub(crate) struct SparseIndexEntry {
 /// A position between two entries, from which a reader can resume.
 #[derive(Clone, Copy, Debug)]
 struct ReadCursor {
-    segment: u64,
+    segment_id: u64,
     /// Index of the next entry.
-    index: Index,
+    next_index: Index,
     /// Byte offset of the next entry, unless the block ends here.
     position: u64,
     block_end: u64,
     /// Chained checksum of the previous entry.
-    chain: u32,
+    prev_chained_crc: u32,
 }
 
 /// The visible entries on disk, as one extent per segment.
@@ -99,30 +99,30 @@ struct ReadCursor {
 #[derive(Debug)]
 pub(crate) struct SegmentExtents {
     /// Index of the entry that precedes the first entry of the log.
-    start: Index,
+    prev_index: Index,
     extents: Vec<SegmentExtent>,
     /// Cached cursors of recent readers, the most recent last.
     cursors: RefCell<Vec<ReadCursor>>,
     residency: KnownResidency,
     /// The entry before the block that was last added to a sparse index.
-    before_last_indexed: Option<EntryId>,
+    entry_before_last_indexed_block: Option<EntryId>,
 }
 
 impl SegmentExtents {
-    /// Creates an empty log that starts after the index `start`.
-    pub(crate) fn new(start: Index) -> Self {
+    /// Creates an empty log that starts after the index `prev_index`.
+    pub(crate) fn new(prev_index: Index) -> Self {
         Self {
-            start,
+            prev_index,
             extents: Vec::new(),
             cursors: RefCell::default(),
             residency: KnownResidency::default(),
-            before_last_indexed: None,
+            entry_before_last_indexed_block: None,
         }
     }
 
     /// Returns the last index on disk, or the index before the log if the log is empty.
-    pub(crate) fn last(&self) -> Index {
-        self.extents.last().map_or(self.start, |extent| extent.last.index)
+    pub(crate) fn last_index(&self) -> Index {
+        self.extents.last().map_or(self.prev_index, |extent| extent.last_entry.index)
     }
 
     /// Returns the first index of the last block in the sparse index.
@@ -132,7 +132,8 @@ impl SegmentExtents {
 
     /// Returns the id of the entry before [`Self::last_indexed_block`], if it is known without a read.
     pub(crate) fn before_last_indexed_block(&self) -> Option<EntryId> {
-        self.before_last_indexed.filter(|before| Some(before.index + 1) == self.last_indexed_block())
+        self.entry_before_last_indexed_block
+            .filter(|before| Some(before.index + 1) == self.last_indexed_block())
     }
 
     /// Iterates over the extents in log order.
@@ -142,20 +143,20 @@ impl SegmentExtents {
 
     /// Appends an extent that directly follows the last entry on disk.
     pub(crate) fn push_extent(&mut self, extent: SegmentExtent) {
-        assert_eq!(extent.first, self.last() + 1, "an extent must follow the log on disk");
-        assert!(extent.sparse_index.first().is_some_and(|indexed| indexed.first_index == extent.first));
+        assert_eq!(extent.first_index, self.last_index() + 1, "an extent must follow the log on disk");
+        assert!(extent.sparse_index.first().is_some_and(|indexed| indexed.first_index == extent.first_index));
         self.extents.push(extent);
     }
 
     /// Returns the first index of each extent, in ascending order.
     pub(crate) fn first_indexes(&self) -> impl DoubleEndedIterator<Item = Index> {
-        self.extents.iter().map(|extent| extent.first)
+        self.extents.iter().map(|extent| extent.first_index)
     }
 
     /// Returns the first index of each extent, and the bytes between its first and its last indexed block.
-    pub(crate) fn sizes(&self) -> impl DoubleEndedIterator<Item = (Index, u64)> {
-        self.extents.iter().map(|SegmentExtent { first, sparse_index: blocks, .. }| {
-            (*first, blocks[blocks.len() - 1].position - blocks[0].position)
+    pub(crate) fn indexed_sizes(&self) -> impl DoubleEndedIterator<Item = (Index, u64)> {
+        self.extents.iter().map(|SegmentExtent { first_index, sparse_index: blocks, .. }| {
+            (*first_index, blocks[blocks.len() - 1].position - blocks[0].position)
         })
     }
 
@@ -165,28 +166,35 @@ impl SegmentExtents {
     }
 
     /// Adds a block that has visible entries.
-    pub(crate) fn push(&mut self, block: BlockLocation) {
-        let BlockLocation { handle, segment, alignment, position, first, last } = block;
-        assert_eq!(first, self.last() + 1, "a block must follow the log on disk");
-        assert!(first <= last.index, "a block without entries is not looked up");
-        let indexed = SparseIndexEntry { first_index: first, position };
-        let before = self.extents.last().map(|extent| extent.last);
-        match self.extents.last_mut().filter(|extent| extent.segment == segment) {
+    pub(crate) fn push_block(&mut self, block: BlockLocation) {
+        let BlockLocation { handle, segment_id, alignment, position, first_index, last_entry } = block;
+        assert_eq!(first_index, self.last_index() + 1, "a block must follow the log on disk");
+        assert!(first_index <= last_entry.index, "a block without entries is not looked up");
+        let indexed = SparseIndexEntry { first_index, position };
+        let before = self.extents.last().map(|extent| extent.last_entry);
+        match self.extents.last_mut().filter(|extent| extent.segment_id == segment_id) {
             Some(extent) => {
-                extent.last = last;
+                extent.last_entry = last_entry;
                 if extent
                     .sparse_index
                     .last()
                     .is_none_or(|latest| position >= latest.position + INDEX_INTERVAL_BYTES)
                 {
                     Arc::make_mut(&mut extent.sparse_index).push(indexed);
-                    self.before_last_indexed = before;
+                    self.entry_before_last_indexed_block = before;
                 }
             }
             None => {
                 let sparse_index = Arc::new(vec![indexed]);
-                self.extents.push(SegmentExtent { segment, handle, alignment, first, last, sparse_index });
-                self.before_last_indexed = before;
+                self.extents.push(SegmentExtent {
+                    segment_id,
+                    handle,
+                    alignment,
+                    first_index,
+                    last_entry,
+                    sparse_index,
+                });
+                self.entry_before_last_indexed_block = before;
             }
         }
     }
@@ -194,21 +202,21 @@ impl SegmentExtents {
     /// Drops the extents that hold only entries before `index`, but never the last extent. Returns the id of the first
     /// remaining segment and the id of the entry that precedes it, or `None` if nothing was dropped.
     pub(crate) fn drop_segments_before(&mut self, index: Index) -> Option<(u64, EntryId)> {
-        let trimmed = self.extents.partition_point(|extent| extent.last.index < index);
+        let trimmed = self.extents.partition_point(|extent| extent.last_entry.index < index);
         let trimmed = trimmed.min(self.extents.len().saturating_sub(1));
-        let start = self.extents[..trimmed].last()?.last;
-        let segment = self.extents[trimmed].segment;
+        let start = self.extents[..trimmed].last()?.last_entry;
+        let segment = self.extents[trimmed].segment_id;
         self.extents.drain(..trimmed);
-        self.cursors.get_mut().retain(|cursor| cursor.segment >= segment);
-        self.start = start.index;
+        self.cursors.get_mut().retain(|cursor| cursor.segment_id >= segment);
+        self.prev_index = start.index;
         Some((segment, start))
     }
 
     /// Drops all entries after `last`.
     pub(crate) fn truncate(&mut self, last: EntryId) {
-        self.extents.retain(|extent| extent.first <= last.index);
-        if let Some(extent) = self.extents.last_mut().filter(|extent| extent.last.index > last.index) {
-            extent.last = last;
+        self.extents.retain(|extent| extent.first_index <= last.index);
+        if let Some(extent) = self.extents.last_mut().filter(|extent| extent.last_entry.index > last.index) {
+            extent.last_entry = last;
             Arc::make_mut(&mut extent.sparse_index).retain(|indexed| indexed.first_index <= last.index);
         }
     }
@@ -218,11 +226,11 @@ impl SegmentExtents {
     /// # Panics
     /// Panics if the entry is not on disk. The log checks its bounds before it calls this function.
     pub(crate) fn read(&self, index: Index) -> Result<(Entry, EntryId), ReadError> {
-        self.read_with(index, ReadBlockingPolicy::Block)
+        self.read_with_policy(index, ReadBlockingPolicy::Block)
     }
 
     /// Like [`Self::read`], but blocks on the disk only if `wait` allows it.
-    pub(crate) fn read_with(
+    pub(crate) fn read_with_policy(
         &self,
         index: Index,
         wait: ReadBlockingPolicy,
@@ -230,13 +238,15 @@ impl SegmentExtents {
         let extent = self.extent_of(index);
         let indexed = extent.nearest_indexed_block(index);
         let access = self.page_access(extent, &indexed, wait);
-        let cursor = self.take_cursor(extent.segment, index).filter(|cursor| cursor.index > indexed.index);
+        let cursor = self
+            .take_cursor(extent.segment_id, index)
+            .filter(|cursor| cursor.next_index > indexed.next_index);
         let is_new_reader = cursor.is_none();
         let mut cursor = cursor.unwrap_or(indexed);
         let from = cursor.position;
         loop {
             let head = extent.next_entry_header(&mut cursor, access)?;
-            if cursor.index == index {
+            if cursor.next_index == index {
                 if wait == ReadBlockingPolicy::Block && !self.is_near_end(extent, cursor.position) {
                     extent.read_ahead(from..cursor.position + head.encoded_bytes(), is_new_reader);
                 }
@@ -254,7 +264,7 @@ impl SegmentExtents {
     ///
     /// # Panics
     /// Panics if the entry is not on disk. The log checks its bounds before it calls this function.
-    pub(crate) fn read_range(
+    pub(crate) fn read_data_range(
         &self,
         index: Index,
         part: Range<usize>,
@@ -262,8 +272,8 @@ impl SegmentExtents {
     ) -> Result<Bytes, ReadError> {
         let extent = self.extent_of(index);
         let access = self.page_access(extent, &extent.nearest_indexed_block(index), wait);
-        let (position, bytes) = extent.locate(index, part, access)?;
-        extent.bytes(position, bytes, access)
+        let (position, bytes) = extent.locate_entry_data(index, part, access)?;
+        extent.read_bytes(position, bytes, access)
     }
 
     /// Returns whether [`Self::read`] can return the entry at `index`, or its error, without blocking on the disk.
@@ -271,7 +281,7 @@ impl SegmentExtents {
         let extent = self.extent_of(index);
         let wait = ReadBlockingPolicy::Never;
         matches!(self.page_access(extent, &extent.nearest_indexed_block(index), wait), PageAccess::Fault)
-            || !matches!(self.read_range(index, 0..usize::MAX, wait), Err(ReadError::NotInMemory { .. }))
+            || !matches!(self.read_data_range(index, 0..usize::MAX, wait), Err(ReadError::NotInMemory { .. }))
     }
 
     /// Returns the page access for a read that starts at the indexed block `from` or later.
@@ -281,33 +291,35 @@ impl SegmentExtents {
         from: &ReadCursor,
         wait: ReadBlockingPolicy,
     ) -> PageAccess<'_> {
-        let is_recent = self.residency.is_recent(from.index) && self.is_near_end(extent, from.position);
+        let is_recent =
+            self.residency.is_recently_written(from.next_index) && self.is_near_end(extent, from.position);
         match wait {
             ReadBlockingPolicy::Never if !is_recent => PageAccess::Check(&self.residency),
             _ => PageAccess::Fault,
         }
     }
 
-    /// See [`Log::expire_residency`](crate::Log::expire_residency).
+    /// See [`Log::expire_page_cache_residency`](crate::Log::expire_residency).
     pub(crate) fn expire_residency(&mut self, now_us: u64) {
-        self.residency.expire(now_us, self.last());
+        self.residency.expire(now_us, self.last_index());
     }
 
     /// Estimates how many bytes lie between two entries on disk.
     pub(crate) fn distance_bytes(&self, from: Index, to: Index) -> u64 {
         let first = self.extent_of(from);
         let last = self.extent_of(to);
-        let end =
-            (last.segment - first.segment) * first.handle.bytes() + last.nearest_indexed_block(to).position;
+        let end = (last.segment_id - first.segment_id) * first.handle.bytes()
+            + last.nearest_indexed_block(to).position;
         end - first.nearest_indexed_block(from).position + INDEX_INTERVAL_BYTES
     }
 
     /// Returns a copy of the extents that hold `entries`, for use on another thread.
     pub(crate) fn clone_range(&self, entries: Range<Index>) -> Self {
-        let holds =
-            |extent: &&SegmentExtent| extent.first < entries.end && extent.last.index >= entries.start;
+        let holds = |extent: &&SegmentExtent| {
+            extent.first_index < entries.end && extent.last_entry.index >= entries.start
+        };
         let extents = self.extents.iter().filter(holds).map(SegmentExtent::shallow_clone).collect();
-        Self { extents, ..Self::new(self.start) }
+        Self { extents, ..Self::new(self.prev_index) }
     }
 
     /// Returns a task that loads a byte range of the entry at `index` into the page cache.
@@ -317,35 +329,35 @@ impl SegmentExtents {
 
     /// Returns whether the bytes at `position` are among the last written.
     fn is_near_end(&self, extent: &SegmentExtent, position: u64) -> bool {
-        let newest = self.extents.last().filter(|newest| newest.segment == extent.segment);
+        let newest = self.extents.last().filter(|newest| newest.segment_id == extent.segment_id);
         newest.is_some_and(|newest| newest.is_near_end(position))
     }
 
     /// Builds a corruption error for the entry at `index`, which is on disk.
-    pub(crate) fn corruption(&self, index: Index, expected: String, found: String) -> ReadError {
+    pub(crate) fn corruption_error(&self, index: Index, expected: String, found: String) -> ReadError {
         let extent = self.extent_of(index);
-        extent.corruption(extent.nearest_indexed_block(index).position, expected, found)
+        extent.corruption_error(extent.nearest_indexed_block(index).position, expected, found)
     }
 
     fn extent_of(&self, index: Index) -> &SegmentExtent {
-        let after = self.extents.partition_point(|extent| extent.first <= index);
+        let after = self.extents.partition_point(|extent| extent.first_index <= index);
         let extent = &self.extents[after - 1];
-        assert!(index <= extent.last.index, "entry {index} is not on disk");
+        assert!(index <= extent.last_entry.index, "entry {index} is not on disk");
         extent
     }
 
     fn take_cursor(&self, segment: u64, index: Index) -> Option<ReadCursor> {
         let mut cursors = self.cursors.borrow_mut();
-        let fits = |cursor: &ReadCursor| cursor.segment == segment && cursor.index <= index;
+        let fits = |cursor: &ReadCursor| cursor.segment_id == segment && cursor.next_index <= index;
         let (at, cursor) = cursors
             .iter()
             .copied()
             .enumerate()
             .filter(|(_, cursor)| fits(cursor))
-            .max_by_key(|(_, p)| p.index)?;
+            .max_by_key(|(_, p)| p.next_index)?;
         // Remove the cursor from the cache only if it is at exactly this index. One that is further behind belongs to
         // another reader, which will need it again.
-        if cursor.index == index {
+        if cursor.next_index == index {
             cursors.remove(at);
         }
         Some(cursor)
@@ -367,13 +379,13 @@ impl SegmentExtent {
 
     /// Returns a copy of this extent that indexes only the block needed to find the entry at `index`.
     fn clone_for_entry(&self, index: Index) -> Self {
-        let (handle, ReadCursor { index: first_index, position, .. }) =
+        let (handle, ReadCursor { next_index: first_index, position, .. }) =
             (Arc::clone(&self.handle), self.nearest_indexed_block(index));
         Self { handle, sparse_index: Arc::new(vec![SparseIndexEntry { first_index, position }]), ..*self }
     }
 
     /// Returns the position in the file and the length of a byte range of an entry's data, clamped to its end.
-    pub(super) fn locate(
+    pub(super) fn locate_entry_data(
         &self,
         index: Index,
         part: Range<usize>,
@@ -382,8 +394,8 @@ impl SegmentExtent {
         let mut cursor = self.nearest_indexed_block(index);
         loop {
             let head = self.next_entry_header(&mut cursor, access)?;
-            if cursor.index == index {
-                let (begin, end) = (part.start, part.end.min(head.length as usize));
+            if cursor.next_index == index {
+                let (begin, end) = (part.start, part.end.min(head.payload_bytes as usize));
                 let at = cursor.position + (ENTRY_HEADER_BYTES + begin) as u64;
                 return Ok((at, end.saturating_sub(begin)));
             }
@@ -414,11 +426,11 @@ impl SegmentExtent {
         // Position the cursor at the end of a block, so that the reader takes the chained checksum from the next block
         // header.
         ReadCursor {
-            segment: self.segment,
-            index: indexed.first_index,
+            segment_id: self.segment_id,
+            next_index: indexed.first_index,
             position: indexed.position,
             block_end: indexed.position,
-            chain: 0,
+            prev_chained_crc: 0,
         }
     }
 
@@ -432,34 +444,38 @@ impl SegmentExtent {
             self.enter_block(cursor, access)?;
         }
         let remaining = cursor.block_end - cursor.position;
-        let bytes = self.bytes(cursor.position, ENTRY_HEADER_BYTES, access)?;
+        let bytes = self.read_bytes(cursor.position, ENTRY_HEADER_BYTES, access)?;
         let head = entry::EntryHeader::decode(&bytes);
-        head.filter(|head| head.index == cursor.index && head.encoded_bytes() <= remaining).ok_or_else(|| {
-            let found = head.map_or("other bytes".into(), |head| {
-                format!("entry {} of {} bytes", head.index, head.length)
-            });
-            self.corruption(
-                cursor.position,
-                format!("entry {} of at most {remaining} bytes", cursor.index),
-                found,
-            )
-        })
+        head.filter(|head| head.index == cursor.next_index && head.encoded_bytes() <= remaining).ok_or_else(
+            || {
+                let found = head.map_or("other bytes".into(), |head| {
+                    format!("entry {} of {} bytes", head.index, head.payload_bytes)
+                });
+                self.corruption_error(
+                    cursor.position,
+                    format!("entry {} of at most {remaining} bytes", cursor.next_index),
+                    found,
+                )
+            },
+        )
     }
 
     fn enter_block(&self, cursor: &mut ReadCursor, access: PageAccess<'_>) -> Result<(), ReadError> {
         let position = block::align_up(cursor.block_end, self.alignment);
-        let bytes = self.bytes(position, BLOCK_HEADER_BYTES, access)?;
+        let bytes = self.read_bytes(position, BLOCK_HEADER_BYTES, access)?;
         let head = bytes.first_chunk().expect("the read returns the requested length");
         let header = block::BlockHeader::decode(head, self.handle.bytes() - position)
-            .map_err(|mismatch| self.corruption(position, mismatch.expected, mismatch.found))?;
-        if header.segment != self.segment || header.first_index != cursor.index {
-            let expected = format!("a block of segment {} with first index {}", self.segment, cursor.index);
-            let found = format!("one of segment {} with first index {}", header.segment, header.first_index);
-            return Err(self.corruption(position, expected, found));
+            .map_err(|mismatch| self.corruption_error(position, mismatch.expected, mismatch.found))?;
+        if header.segment_id != self.segment_id || header.first_index != cursor.next_index {
+            let expected =
+                format!("a block of segment {} with first index {}", self.segment_id, cursor.next_index);
+            let found =
+                format!("one of segment {} with first index {}", header.segment_id, header.first_index);
+            return Err(self.corruption_error(position, expected, found));
         }
         cursor.position = position + BLOCK_HEADER_BYTES as u64;
-        cursor.block_end = position + header.bytes();
-        cursor.chain = header.prev_chain;
+        cursor.block_end = position + header.unpadded_bytes();
+        cursor.prev_chained_crc = header.prev_chained_crc;
         Ok(())
     }
 
@@ -469,23 +485,31 @@ impl SegmentExtent {
         head: &entry::EntryHeader,
         access: PageAccess<'_>,
     ) -> Result<(Entry, EntryId), ReadError> {
-        let data = self.bytes(cursor.position + ENTRY_HEADER_BYTES as u64, head.length as usize, access)?;
-        let computed = entry::chain_of(cursor.chain, head, &data);
-        if computed != head.chain {
-            let expected = format!("entry {} with chain {:#010x}", head.index, head.chain);
-            return Err(self.corruption(cursor.position, expected, format!("chain {computed:#010x}")));
+        let data = self.read_bytes(
+            cursor.position + ENTRY_HEADER_BYTES as u64,
+            head.payload_bytes as usize,
+            access,
+        )?;
+        let computed = entry::chained_crc_from_header(cursor.prev_chained_crc, head, &data);
+        if computed != head.chained_crc {
+            let expected = format!("entry {} with chain {:#010x}", head.index, head.chained_crc);
+            return Err(self.corruption_error(cursor.position, expected, format!("chain {computed:#010x}")));
         }
-        let position = EntryId { index: head.index, term: head.term, chain: head.chain };
+        let position = EntryId { index: head.index, term: head.term, chained_crc: head.chained_crc };
         Ok((Entry { index: head.index, term: head.term, kind: head.kind, data }, position))
     }
 
-    fn bytes(&self, position: u64, bytes: usize, access: PageAccess<'_>) -> Result<Bytes, ReadError> {
+    fn read_bytes(&self, position: u64, bytes: usize, access: PageAccess<'_>) -> Result<Bytes, ReadError> {
         if position + bytes as u64 > self.handle.bytes() {
-            return Err(self.corruption(position, format!("{bytes} bytes"), "the end of the file".into()));
+            return Err(self.corruption_error(
+                position,
+                format!("{bytes} bytes"),
+                "the end of the file".into(),
+            ));
         }
         match access {
             PageAccess::Check(known)
-                if !known.contains(self.segment, &*self.handle, position, bytes as u64) =>
+                if !known.is_resident(self.segment_id, &*self.handle, position, bytes as u64) =>
             {
                 return Err(ReadError::NotInMemory { file: self.handle.name().into(), position });
             }
@@ -497,7 +521,7 @@ impl SegmentExtent {
             .map_err(|source| ReadError::Io { file: self.handle.name().into(), source })
     }
 
-    fn corruption(&self, offset: u64, expected: String, found: String) -> ReadError {
+    fn corruption_error(&self, offset: u64, expected: String, found: String) -> ReadError {
         ReadError::Corrupt(CorruptionDetails { file: self.handle.name().into(), offset, expected, found })
     }
 }
@@ -505,8 +529,8 @@ impl SegmentExtent {
 impl ReadCursor {
     /// Advances the cursor past the next entry.
     fn skip_entry(&mut self, head: &entry::EntryHeader) {
-        self.index = head.index + 1;
+        self.next_index = head.index + 1;
         self.position += head.encoded_bytes();
-        self.chain = head.chain;
+        self.prev_chained_crc = head.chained_crc;
     }
 }

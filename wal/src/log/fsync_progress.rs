@@ -11,8 +11,8 @@ use crate::Index;
 /// Tracks which entries and votes must become durable for each generation.
 #[derive(Debug, Default)]
 pub(crate) struct DurabilityTracker {
-    current: u64,
-    durable: u64,
+    current_generation: u64,
+    durable_generation: u64,
     pending: VecDeque<(u64, PendingWrite)>,
 }
 
@@ -25,30 +25,30 @@ enum PendingWrite {
 }
 
 impl DurabilityTracker {
-    pub(crate) fn current(&self) -> u64 {
-        self.current
+    pub(crate) fn current_generation(&self) -> u64 {
+        self.current_generation
     }
 
-    pub(crate) fn durable(&self) -> u64 {
-        self.durable
+    pub(crate) fn durable_generation(&self) -> u64 {
+        self.durable_generation
     }
 
     /// Records that the entries `first..=last` were appended, replacing any earlier entries from `first` on.
-    pub(crate) fn append(&mut self, first: Index, last: Index) {
+    pub(crate) fn record_append(&mut self, first: Index, last: Index) {
         for (_, pending) in &mut self.pending {
             match pending {
                 PendingWrite::Entries(index) if *index >= first => *index = last,
                 PendingWrite::Entries(_) | PendingWrite::Vote(_) => (),
             }
         }
-        self.current += 1;
-        self.pending.push_back((self.current, PendingWrite::Entries(last)));
+        self.current_generation += 1;
+        self.pending.push_back((self.current_generation, PendingWrite::Entries(last)));
     }
 
     /// Records that the vote with number `vote` was staged.
-    pub(crate) fn vote(&mut self, vote: u64) {
-        self.current += 1;
-        self.pending.push_back((self.current, PendingWrite::Vote(vote)));
+    pub(crate) fn record_vote(&mut self, vote: u64) {
+        self.current_generation += 1;
+        self.pending.push_back((self.current_generation, PendingWrite::Vote(vote)));
     }
 
     /// Records that the entries up to `index` and the votes up to number `vote` are durable.
@@ -60,7 +60,7 @@ impl DurabilityTracker {
         while let Some(&(generation, pending)) = self.pending.front()
             && is_durable(pending)
         {
-            self.durable = generation;
+            self.durable_generation = generation;
             self.pending.pop_front();
         }
     }
@@ -73,26 +73,30 @@ mod tests {
     #[test]
     fn generation_is_durable_only_after_all_earlier_generations() {
         let mut generations = DurabilityTracker::default();
-        generations.append(1, 3);
-        generations.vote(1);
-        generations.append(4, 4);
+        generations.record_append(1, 3);
+        generations.record_vote(1);
+        generations.record_append(4, 4);
         generations.mark_synced(0, 1);
-        assert_eq!(generations.durable(), 0, "the entries before the vote are not durable yet");
+        assert_eq!(generations.durable_generation(), 0, "the entries before the vote are not durable yet");
         generations.mark_synced(3, 1);
-        assert_eq!(generations.durable(), 2);
+        assert_eq!(generations.durable_generation(), 2);
         generations.mark_synced(4, 1);
-        assert_eq!((generations.durable(), generations.current()), (3, 3));
+        assert_eq!((generations.durable_generation(), generations.current_generation()), (3, 3));
     }
 
     #[test]
     fn truncated_entries_are_durable_once_their_replacements_are() {
         let mut generations = DurabilityTracker::default();
-        generations.append(1, 7);
-        generations.vote(1);
-        generations.append(6, 6);
+        generations.record_append(1, 7);
+        generations.record_vote(1);
+        generations.record_append(6, 6);
         generations.mark_synced(5, 1);
-        assert_eq!(generations.durable(), 0, "neither entries 6 and 7 nor their replacement were written");
+        assert_eq!(
+            generations.durable_generation(),
+            0,
+            "neither entries 6 and 7 nor their replacement were written"
+        );
         generations.mark_synced(6, 1);
-        assert_eq!(generations.durable(), 3);
+        assert_eq!(generations.durable_generation(), 3);
     }
 }

@@ -22,7 +22,7 @@ use crate::{
 /// `Log::handle_synced`.
 #[derive(Debug)]
 pub struct WriteTask {
-    pub(crate) number: u64,
+    pub(crate) task_id: u64,
     pub(crate) vote: Option<VoteWrite>,
     pub(crate) block: Option<BlockWrite>,
 }
@@ -43,7 +43,7 @@ pub(crate) struct BlockWrite {
 /// The result of a successful [`WriteTask`]. It proves that the task's block and vote are durable.
 #[derive(Debug)]
 pub struct WriteCompletion {
-    number: u64,
+    task_id: u64,
 }
 
 /// A task that preallocates a spare segment. It can run on any thread.
@@ -112,18 +112,18 @@ impl WriteTask {
         } else if let Some(vote) = &self.vote {
             vote.sync().map_err(|source| SyncError::new("sync", vote_file::NAME, source))?;
         }
-        Ok(WriteCompletion { number: self.number })
+        Ok(WriteCompletion { task_id: self.task_id })
     }
 
     /// Returns the id of the task. Ids count from 1 in order of creation.
     #[must_use]
-    pub fn number(&self) -> u64 {
-        self.number
+    pub fn task_id(&self) -> u64 {
+        self.task_id
     }
 
     /// Returns the size of the block in bytes, including padding, or 0 if the task has only a vote.
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub fn block_bytes(&self) -> usize {
         self.block
             .as_ref()
             .map_or(0, |block| usize::try_from(block.padded_bytes()).expect("a block fits into memory"))
@@ -131,7 +131,7 @@ impl WriteTask {
 
     /// Returns the first and last index of the entries in the block, if it has any.
     #[must_use]
-    pub fn range(&self) -> Option<(Index, Index)> {
+    pub fn index_range(&self) -> Option<(Index, Index)> {
         let entries = &self.block.as_ref()?.entries;
         Some((entries.first()?.0.index, entries.last()?.0.index))
     }
@@ -145,16 +145,16 @@ impl WriteTask {
 
 impl BlockWrite {
     pub(crate) fn padded_bytes(&self) -> u64 {
-        block::align_up(self.header.bytes(), self.alignment)
+        block::align_up(self.header.unpadded_bytes(), self.alignment)
     }
 
     /// Returns the last entry of the block, or the block's predecessor for a sync marker.
-    pub(crate) fn last(&self) -> EntryId {
+    pub(crate) fn last_entry(&self) -> EntryId {
         let last = self.entries.last();
         last.map_or(self.header.predecessor(), |(Entry { index, term, .. }, chain)| EntryId {
             index: *index,
             term: *term,
-            chain: *chain,
+            chained_crc: *chain,
         })
     }
 
@@ -171,8 +171,8 @@ impl BlockWrite {
 impl WriteCompletion {
     /// Returns the id of the completed task.
     #[must_use]
-    pub fn number(&self) -> u64 {
-        self.number
+    pub fn task_id(&self) -> u64 {
+        self.task_id
     }
 }
 
@@ -184,15 +184,15 @@ impl PreallocateTask {
     /// # Errors
     /// Returns [`SyncError`] if creating, writing or syncing the file fails for any other reason.
     pub fn run(&self) -> Result<PreallocateResult, SyncError> {
-        let name = segment::file_name(self.header.segment);
-        let handle = match self.disk.create(&name, self.header.bytes, &self.priority) {
+        let name = segment::file_name(self.header.segment_id);
+        let handle = match self.disk.create(&name, self.header.file_bytes, &self.priority) {
             Ok(handle) => handle,
             Err(source) => match OsResource::from_error(&source) {
                 Some(exhausted) => {
                     return Ok(PreallocateResult::Exhausted {
                         resource: exhausted,
                         file: name,
-                        bytes: self.header.bytes,
+                        bytes: self.header.file_bytes,
                     });
                 }
                 None => return Err(SyncError::new("create", &name, source)),

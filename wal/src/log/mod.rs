@@ -6,8 +6,8 @@
 //!   |        extents           |               tail               |
 //! ```
 //!
-//! The log has three watermarks. Entries above `durable` are in the in-memory tail. Entries at or below `durable` are
-//! read from disk. `written` is the end of the block in flight, if there is one; the next block starts there.
+//! The log has three watermarks. Entries above `durable_index` are in the in-memory tail. Entries at or below `durable_index` are
+//! read from disk. `last_entry` is the end of the block in flight, if there is one; the next block starts there.
 //!
 //! No block is ever overwritten. Raft may replace a suffix of the log (Ongaro and Ousterhout 2014, section 5.3). If
 //! part of that suffix was already written, the next block starts a new segment and is marked as a *truncation*, which
@@ -51,7 +51,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogIoCounters {
     /// Number of blocks synced.
-    pub blocks: u64,
+    pub synced_blocks: u64,
     /// Total size of the synced blocks in bytes, including padding.
     pub block_bytes: u64,
     /// Number of segment syncs.
@@ -68,20 +68,20 @@ pub struct LogIoCounters {
 /// - `commit` never decreases, and nothing at or below it is ever truncated;
 /// - `durable <= written <= last`, and `durable == written` while no write task is in flight;
 /// - a block is built only after the sync of the previous block has returned, so it starts at `durable + 1`;
-/// - the tail holds exactly the entries above `durable`, and the extents exactly those at or below it;
+/// - the tail holds exactly the entries above `durable_index`, and the extents exactly those at or below it;
 /// - no byte of a segment is written twice, except that trailing zeros may be overwritten with zeros.
 #[derive(Debug)]
 pub struct Log {
     settings: LogSettings,
     incarnation: [u8; 16],
-    start: EntryId,
+    entry_before_first: EntryId,
     terms: TermMap,
     extents: SegmentExtents,
     tail: UnsyncedEntries,
-    written: Index,
-    commit: Index,
-    active: Option<ActiveSegment>,
-    /// Whether the active segment holds bytes after `written` that are not part of the log. The next block must then be
+    written_index: Index,
+    commit_index: Index,
+    active_segment: Option<ActiveSegment>,
+    /// Whether the active segment holds bytes after `last_entry` that are not part of the log. The next block must then be
     /// a truncation that hides them.
     truncation_pending: bool,
     /// Whether the next block with entries should start a new segment.
@@ -95,7 +95,7 @@ pub struct Log {
     spares: SpareSegmentPool,
     page_cache: PageCacheTracker,
     votes: VoteTracker,
-    generations: DurabilityTracker,
+    durability: DurabilityTracker,
     in_flight: Option<InFlightWrite>,
     tasks_issued: u64,
     counters: LogIoCounters,
@@ -104,7 +104,7 @@ pub struct Log {
 /// The write task in flight.
 #[derive(Debug)]
 struct InFlightWrite {
-    number: u64,
+    task_id: u64,
     has_vote: bool,
     block: Option<InFlightBlock>,
 }
@@ -114,7 +114,7 @@ struct InFlightBlock {
     /// The location of the block, excluding entries that were truncated while it was in flight.
     location: BlockLocation,
     /// The last entry in the block.
-    written: EntryId,
+    last_entry: EntryId,
     padded_bytes: u64,
     is_sync_marker: bool,
 }
@@ -129,18 +129,22 @@ impl Log {
         spares: SpareSegmentPool,
         votes: VoteTracker,
     ) -> Self {
-        assert_eq!(replay.extents.last(), replay.last.index, "the visible blocks end with the last entry");
-        assert!(replay.commit <= replay.last.index, "committed entries are durable");
+        assert_eq!(
+            replay.extents.last_index(),
+            replay.last_entry.index,
+            "the visible blocks end with the last entry"
+        );
+        assert!(replay.commit_index <= replay.last_entry.index, "committed entries are durable");
         Self {
             settings,
             incarnation,
-            start: replay.start,
+            entry_before_first: replay.entry_before_first,
             terms: replay.terms,
             extents: replay.extents,
-            tail: UnsyncedEntries::new(replay.last),
-            written: replay.last.index,
-            commit: replay.commit,
-            active: replay.active,
+            tail: UnsyncedEntries::new(replay.last_entry),
+            written_index: replay.last_entry.index,
+            commit_index: replay.commit_index,
+            active_segment: replay.active_segment,
             truncation_pending,
             roll_requested: false,
             is_last_block_unproven: replay.is_last_block_unproven,
@@ -149,7 +153,7 @@ impl Log {
             spares,
             page_cache: PageCacheTracker::default(),
             votes,
-            generations: DurabilityTracker::default(),
+            durability: DurabilityTracker::default(),
             in_flight: None,
             tasks_issued: 0,
             counters: LogIoCounters::default(),
@@ -159,31 +163,31 @@ impl Log {
     /// Returns the index of the first entry.
     #[must_use]
     pub fn first_index(&self) -> Index {
-        self.start.index + 1
+        self.entry_before_first.index + 1
     }
 
     /// Returns the id of the last appended entry, durable or not.
     #[must_use]
-    pub fn last(&self) -> EntryId {
-        self.tail.last()
+    pub fn last_entry_id(&self) -> EntryId {
+        self.tail.last_entry_id()
     }
 
     /// Returns the index of the last appended entry, durable or not.
     #[must_use]
     pub fn last_index(&self) -> Index {
-        self.last().index
+        self.last_entry_id().index
     }
 
     /// Returns the highest index whose block has been synced.
     #[must_use]
-    pub fn durable(&self) -> Index {
-        self.tail.base().index
+    pub fn durable_index(&self) -> Index {
+        self.tail.last_durable().index
     }
 
-    /// Returns the highest known commit index, from [`Self::set_commit`] or from recovery.
+    /// Returns the highest known commit index, from [`Self::set_commit_index`] or from recovery.
     #[must_use]
-    pub fn commit(&self) -> Index {
-        self.commit
+    pub fn commit_index(&self) -> Index {
+        self.commit_index
     }
 
     /// Returns the settings that the log was opened with.
@@ -196,7 +200,9 @@ impl Log {
     /// is in range; index 0 has term 0.
     #[must_use]
     pub fn term(&self, index: Index) -> Option<Term> {
-        (self.start.index..=self.last_index()).contains(&index).then(|| self.terms.term_at(index))
+        (self.entry_before_first.index..=self.last_index())
+            .contains(&index)
+            .then(|| self.terms.term_at(index))
     }
 
     /// Returns the term and chained checksum of the entry at `index` after verifying its data, or `None` if the index
@@ -204,14 +210,14 @@ impl Log {
     ///
     /// # Errors
     /// Returns [`ReadError::Corrupt`] if the entry is corrupt, and [`ReadError::Io`] if it cannot be read.
-    pub fn position(&self, index: Index) -> Result<Option<EntryId>, ReadError> {
-        if index > self.last_index() || index < self.start.index {
+    pub fn entry_id(&self, index: Index) -> Result<Option<EntryId>, ReadError> {
+        if index > self.last_index() || index < self.entry_before_first.index {
             return Ok(None);
         }
-        if index == self.start.index {
-            return Ok(Some(self.start));
+        if index == self.entry_before_first.index {
+            return Ok(Some(self.entry_before_first));
         }
-        if let Some(position) = self.tail.position(index) {
+        if let Some(position) = self.tail.entry_id(index) {
             return Ok(Some(position));
         }
         // A read that may block would start read-ahead even if the entry is in memory.
@@ -222,21 +228,21 @@ impl Log {
         Ok(Some(read?.1))
     }
 
-    /// Returns whether [`Log::position`] returns without blocking on the disk.
+    /// Returns whether [`Log::entry_id`] returns without blocking on the disk.
     #[must_use]
-    pub fn is_position_in_memory(&self, index: Index) -> bool {
-        index == self.durable() || self.is_in_memory(index)
+    pub fn is_entry_id_in_memory(&self, index: Index) -> bool {
+        index == self.durable_index() || self.is_in_memory(index)
     }
 
     /// Returns whether reading the entry at `index` succeeds or fails without blocking on the disk.
     #[must_use]
     pub fn is_in_memory(&self, index: Index) -> bool {
-        !(self.first_index()..=self.durable()).contains(&index) || self.extents.is_in_memory(index)
+        !(self.first_index()..=self.durable_index()).contains(&index) || self.extents.is_in_memory(index)
     }
 
     /// Discards what the log has learned about the page cache, except that its latest writes are there. Call this
     /// before each series of non-blocking reads. `now_us` is a monotonic time in microseconds.
-    pub fn expire_residency(&mut self, now_us: u64) {
+    pub fn expire_page_cache_residency(&mut self, now_us: u64) {
         self.extents.expire_residency(now_us);
     }
 
@@ -244,7 +250,7 @@ impl Log {
     /// `None` unless both are on disk.
     #[must_use]
     pub fn distance_bytes(&self, from: Index, to: Index) -> Option<u64> {
-        [self.first_index(), from, to, self.durable()]
+        [self.first_index(), from, to, self.durable_index()]
             .is_sorted()
             .then(|| self.extents.distance_bytes(from, to))
     }
@@ -256,7 +262,7 @@ impl Log {
     /// Returns [`ReadError::OutOfRange`] if the entry is not in the log, [`ReadError::Corrupt`] if it is corrupt, and
     /// [`ReadError::Io`] if it cannot be read.
     pub fn entry(&self, index: Index) -> Result<Entry, ReadError> {
-        self.entry_with(index, ReadBlockingPolicy::Block)
+        self.entry_with_policy(index, ReadBlockingPolicy::Block)
     }
 
     /// Like [`Log::entry`], but blocks on the disk only if `wait` allows it.
@@ -264,7 +270,7 @@ impl Log {
     /// # Errors
     /// Returns [`ReadError::NotInMemory`] if `wait` is [`ReadBlockingPolicy::Never`] and the entry is not in the page
     /// cache. Otherwise fails as [`Log::entry`] does.
-    pub fn entry_with(&self, index: Index, wait: ReadBlockingPolicy) -> Result<Entry, ReadError> {
+    pub fn entry_with_policy(&self, index: Index, wait: ReadBlockingPolicy) -> Result<Entry, ReadError> {
         let (first, last) = (self.first_index(), self.last_index());
         if index < first || index > last {
             return Err(ReadError::OutOfRange { index, first, last });
@@ -282,7 +288,7 @@ impl Log {
     /// # Errors
     /// Returns [`ReadError::NotInMemory`] if `wait` is [`ReadBlockingPolicy::Never`] and the data is not in the page
     /// cache. Otherwise fails as [`Log::entry`] does, except that only corrupt headers are detected.
-    pub fn read_range(
+    pub fn read_data_range(
         &self,
         index: Index,
         part: Range<usize>,
@@ -294,11 +300,11 @@ impl Log {
         }
         match self.tail.entry(index) {
             Some(entry) => Ok(entry.data.slice(part.start..part.end.min(entry.data.len()))),
-            None => self.extents.read_range(index, part, wait),
+            None => self.extents.read_data_range(index, part, wait),
         }
     }
 
-    /// Returns a task that loads a range that [`Log::read_range`] did not find in the page cache. The task can run on
+    /// Returns a task that loads a range that [`Log::read_data_range`] did not find in the page cache. The task can run on
     /// any thread.
     ///
     /// # Panics
@@ -316,12 +322,12 @@ impl Log {
     #[must_use]
     pub fn serialize_task(&self, from: Index, to: Index, bytes_max: usize) -> SerializeEntriesTask {
         assert!(from >= self.first_index(), "the log starts after entry {from}");
-        let to = to.min(self.durable() + 1).max(from);
-        let start = (from == self.first_index()).then_some(self.start);
+        let to = to.min(self.durable_index() + 1).max(from);
+        let prev_entry = (from == self.first_index()).then_some(self.entry_before_first);
         SerializeEntriesTask {
-            start,
+            prev_entry,
             extents: self.extents.clone_range(from - 1..to),
-            entries: from..to,
+            index_range: from..to,
             bytes_max,
         }
     }
@@ -332,15 +338,15 @@ impl Log {
     /// # Errors
     /// Fails if [`Log::entry`] fails for one of the entries.
     pub fn entries(&self, from: Index, to: Index, bytes_max: u64) -> Result<Vec<Entry>, ReadError> {
-        self.entries_with(from..to, bytes_max, ReadBlockingPolicy::Block)
+        self.entries_with_policy(from..to, bytes_max, ReadBlockingPolicy::Block)
     }
 
     /// Like [`Log::entries`]. If `wait` forbids blocking, the result ends before the first entry that is not in the
     /// page cache.
     ///
     /// # Errors
-    /// Fails if [`Log::entry_with`] does, but with [`ReadError::NotInMemory`] only for the first entry.
-    pub fn entries_with(
+    /// Fails if [`Log::entry_with_policy`] does, but with [`ReadError::NotInMemory`] only for the first entry.
+    pub fn entries_with_policy(
         &self,
         indexes: Range<Index>,
         bytes_max: u64,
@@ -349,7 +355,7 @@ impl Log {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for index in indexes {
-            let entry = match self.entry_with(index, wait) {
+            let entry = match self.entry_with_policy(index, wait) {
                 Err(ReadError::NotInMemory { .. }) if !entries.is_empty() => break,
                 entry => entry?,
             };
@@ -364,11 +370,11 @@ impl Log {
 
     /// Reads an entry from disk, and checks its term against the term that the log holds in memory.
     fn read_durable(&self, index: Index, wait: ReadBlockingPolicy) -> Result<(Entry, EntryId), ReadError> {
-        let (entry, position) = self.extents.read_with(index, wait)?;
+        let (entry, position) = self.extents.read_with_policy(index, wait)?;
         let term = self.terms.term_at(index);
         if entry.term != term {
             let expected = format!("entry {index} of term {term}");
-            return Err(self.extents.corruption(index, expected, format!("term {}", entry.term)));
+            return Err(self.extents.corruption_error(index, expected, format!("term {}", entry.term)));
         }
         Ok((entry, position))
     }
@@ -386,9 +392,9 @@ impl Log {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
         let (first, last) = (first.index, last.index);
         assert!(
-            first > self.commit,
+            first > self.commit_index,
             "entry {first} is at or below commit {} and cannot be replaced",
-            self.commit
+            self.commit_index
         );
         if first <= self.last_index() {
             self.truncate(first)?;
@@ -400,30 +406,30 @@ impl Log {
             self.tail.push(entry);
             self.terms.push(index, term);
         }
-        self.generations.append(first, last);
+        self.durability.record_append(first, last);
         Ok(())
     }
 
     /// Removes all entries from `index` on. If some of them were already written, the next block hides them.
     fn truncate(&mut self, index: Index) -> Result<(), ReadError> {
         let last = index - 1;
-        if last < self.durable() {
-            let base = self.position(last)?.expect("a truncation is not past the last entry");
+        if last < self.durable_index() {
+            let base = self.entry_id(last)?.expect("a truncation is not past the last entry");
             self.extents.truncate(base);
             self.tail.reset(base);
         } else {
             self.tail.truncate_after(last);
         }
         self.terms.truncate(index);
-        if self.written > last {
-            self.written = last;
+        if self.written_index > last {
+            self.written_index = last;
             self.truncation_pending = true;
             inject_bug!(TruncationKeepsSuffix, self.truncation_pending = false);
         }
         if let Some(block) = self.in_flight.as_mut().and_then(|outstanding| outstanding.block.as_mut())
-            && block.location.last.index > last
+            && block.location.last_entry.index > last
         {
-            block.location.last = self.tail.last();
+            block.location.last_entry = self.tail.last_entry_id();
         }
         Ok(())
     }
@@ -442,7 +448,7 @@ impl Log {
 
     /// Returns the first index of each segment with a lower bound for the bytes that it holds, in ascending order.
     pub fn segment_sizes(&self) -> impl DoubleEndedIterator<Item = (Index, u64)> {
-        self.extents.sizes()
+        self.extents.indexed_sizes()
     }
 
     /// Returns each segment but the newest, in ascending order: the index that follows its last entry, and the size of
@@ -472,11 +478,11 @@ impl Log {
     /// # Panics
     /// Panics if `index` exceeds the commit index by more than one.
     pub fn drop_segments_before(&mut self, index: Index) -> Option<DeleteSegmentsTask> {
-        assert!(index <= self.commit + 1, "entry {index} is not committed and may still be replaced");
-        let (first_kept, start) = self.extents.drop_segments_before(index)?;
+        assert!(index <= self.commit_index + 1, "entry {index} is not committed and may still be replaced");
+        let (first_kept_segment_id, start) = self.extents.drop_segments_before(index)?;
         self.terms.trim_before(start.index);
-        self.start = start;
-        Some(DeleteSegmentsTask { disk: self.spares.disk(), first_kept })
+        self.entry_before_first = start;
+        Some(DeleteSegmentsTask { disk: self.spares.disk(), first_kept_segment_id })
     }
 
     /// Stages a vote for the next write task. Setting the same vote again does nothing.
@@ -484,8 +490,8 @@ impl Log {
     /// # Panics
     /// Panics if the term decreases, if a vote changes within its term, or if the vote file was corrupt.
     pub fn set_vote(&mut self, vote: Vote) {
-        if let Some(number) = self.votes.set(vote) {
-            self.generations.vote(number);
+        if let Some(number) = self.votes.stage_vote(vote) {
+            self.durability.record_vote(number);
         }
     }
 
@@ -496,14 +502,14 @@ impl Log {
 
     /// Returns the highest term of any entry that was ever durable in this log, including truncated entries.
     #[must_use]
-    pub fn latest_term(&self) -> Term {
+    pub fn highest_durable_term(&self) -> Term {
         self.highest_term_entry.term
     }
 
     /// Returns the last staged vote, durable or not. Returns the default vote if the vote file was corrupt.
     #[must_use]
     pub fn vote(&self) -> Vote {
-        self.votes.latest()
+        self.votes.latest_vote()
     }
 
     /// Advances the commit index, which never decreases. This causes no write or sync: later blocks record
@@ -511,9 +517,9 @@ impl Log {
     ///
     /// # Panics
     /// Panics if `commit` is above the last index.
-    pub fn set_commit(&mut self, commit: Index) {
+    pub fn set_commit_index(&mut self, commit: Index) {
         assert!(commit <= self.last_index(), "commit {commit} is above the last index {}", self.last_index());
-        self.commit = self.commit.max(commit);
+        self.commit_index = self.commit_index.max(commit);
     }
 
     /// Requests a sync marker (an empty block) once nothing else is staged, unless a later block already proves that
@@ -532,16 +538,16 @@ impl Log {
     /// with [`Self::durable_generation`].
     #[must_use]
     pub fn generation(&self) -> u64 {
-        self.generations.current()
+        self.durability.current_generation()
     }
 
     /// Returns the highest generation up to which all entries and votes are durable.
     #[must_use]
     pub fn durable_generation(&self) -> u64 {
-        self.generations.durable()
+        self.durability.durable_generation()
     }
 
-    /// Returns a task that preallocates a spare segment, if fewer than [`LogSettings::spares`] are ready. At most one
+    /// Returns a task that preallocates a spare segment, if fewer than [`LogSettings::spare_segments`] are ready. At most one
     /// such task is in flight, so that segments are used in id order.
     pub fn poll_preallocate(&mut self) -> Option<PreallocateTask> {
         self.spares.next_task(&self.settings)
@@ -564,7 +570,7 @@ impl Log {
     /// # Panics
     /// Panics if the result does not belong to the preallocation task in flight.
     pub fn handle_preallocated(&mut self, result: PreallocateResult) {
-        self.spares.complete_task(result, self.settings.spares);
+        self.spares.complete_task(result, self.settings.spare_segments);
     }
 
     /// Returns the exhausted resource that prevents the creation of another segment, if any. It is set by the first
@@ -572,43 +578,45 @@ impl Log {
     /// remaining spare segments, and then wait in memory.
     #[must_use]
     pub fn exhausted_resource(&self) -> Option<OsResource> {
-        self.spares.exhausted()
+        self.spares.exhausted_resource()
     }
 
     /// Returns whether all configured spare segments are ready.
     #[must_use]
     pub fn has_all_spares(&self) -> bool {
-        self.spares.are_ready(self.settings.spares)
+        self.spares.has_ready_spares(self.settings.spare_segments)
     }
 
     /// Returns whether a spare segment is ready for entries that no longer fit into the active segment.
     #[must_use]
     pub fn has_spare(&self) -> bool {
-        self.spares.are_ready(1)
+        self.spares.has_ready_spares(1)
     }
 
     /// Returns about how many more bytes fit into the active segment and the spare segments that are ready.
     #[must_use]
     pub fn preallocated_bytes(&self) -> u64 {
-        let active =
-            self.active.as_ref().map_or(0, |active| active.header.bytes.saturating_sub(active.position));
-        (active + self.spares.ready_bytes()).saturating_sub(self.tail_bytes() as u64)
+        let active = self
+            .active_segment
+            .as_ref()
+            .map_or(0, |active| active.header.file_bytes.saturating_sub(active.write_position));
+        (active + self.spares.ready_bytes()).saturating_sub(self.unsynced_bytes() as u64)
     }
 
     /// Returns the size in bytes of the entries that are held in memory because they are not durable yet.
     #[must_use]
-    pub fn tail_bytes(&self) -> usize {
-        self.tail.bytes()
+    pub fn unsynced_bytes(&self) -> usize {
+        self.tail.encoded_bytes()
     }
 
     /// Returns the table of the sealed segments that hold only committed entries up to `index`. A checkpoint at `index`
     /// stores this table, so that recovery need not read those segments.
     #[must_use]
     pub fn segment_table(&self, index: Index) -> SegmentTable {
-        let committed = index.min(self.commit);
+        let committed = index.min(self.commit_index);
         SegmentTable::from_sealed_segments(
             self.incarnation,
-            (self.start, self.highest_term_entry),
+            (self.entry_before_first, self.highest_term_entry),
             &self.terms,
             &self.extents,
             committed,
@@ -618,15 +626,15 @@ impl Log {
     /// Returns a scrub of all entries that are proven durable. It skips the last few blocks, because corruption there
     /// could not be distinguished from a torn write later.
     #[must_use]
-    pub fn scrub(&self) -> Scrubber {
+    pub fn scrubber(&self) -> Scrubber {
         let mut table = SegmentTable::from_all_segments(
             self.incarnation,
-            (self.start, self.highest_term_entry),
+            (self.entry_before_first, self.highest_term_entry),
             &self.terms,
             &self.extents,
         );
         let proven = match (self.extents.before_last_indexed_block(), self.extents.last_indexed_block()) {
-            (None, Some(first)) => self.position(first - 1),
+            (None, Some(first)) => self.entry_id(first - 1),
             (known, _) => Ok(known),
         };
         let (proven, found) = match proven {
@@ -634,7 +642,7 @@ impl Log {
             Err(ReadError::Corrupt(corruption)) => (None, Some(corruption)),
             Err(_) => (None, None),
         };
-        table.truncate_last_row(proven.unwrap_or(self.start));
+        table.truncate_last_row(proven.unwrap_or(self.entry_before_first));
         Scrubber::with_initial_corruption(self.spares.disk(), table, found)
     }
 
@@ -650,7 +658,7 @@ impl Log {
     /// # Errors
     /// Returns [`SyncError`] if a write or sync fails.
     pub fn flush(&mut self) -> Result<bool, SyncError> {
-        while self.durable() < self.last_index() || self.is_sync_marker_pending() {
+        while self.durable_index() < self.last_index() || self.is_sync_marker_pending() {
             while let Some(task) = self.poll_preallocate() {
                 let result = task.run()?;
                 let is_full = matches!(result, PreallocateResult::Exhausted { .. });

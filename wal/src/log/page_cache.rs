@@ -28,15 +28,15 @@ const EVICT_BYTES_MAX: u64 = 8 << 20;
 /// Tracks the file ranges that were written since the log was opened and are not yet evicted from the page cache.
 ///
 /// Invariants:
-/// - `bytes` is the sum of the lengths of the ranges, and the oldest range is at the front;
+/// - `cached_bytes` is the sum of the lengths of the ranges, and the oldest range is at the front;
 /// - each range starts at a multiple of `CHUNK_BYTES`.
 #[derive(Debug, Default)]
 pub struct PageCacheTracker {
     /// The handles are weak, because a deleted file occupies the disk for as long as it is open.
-    written: VecDeque<(Weak<dyn FixedSizeFile>, Range<u64>)>,
-    bytes: u64,
+    written_ranges: VecDeque<(Weak<dyn FixedSizeFile>, Range<u64>)>,
+    cached_bytes: u64,
     /// Maximum number of bytes to keep in the page cache; `None` means no limit.
-    limit: Option<u64>,
+    limit_bytes: Option<u64>,
 }
 
 /// A file range to evict from the page cache, because it is unlikely to be read soon.
@@ -49,40 +49,43 @@ pub struct PageCacheEvictionRange {
 impl PageCacheTracker {
     /// Sets the number of bytes to keep in the page cache; `None` means no limit.
     pub fn set_limit(&mut self, limit: Option<u64>) {
-        self.limit = limit;
+        self.limit_bytes = limit;
     }
 
     /// Records that a block is about to be written to the byte range `block` of `handle`.
     pub fn record_write(&mut self, handle: &Arc<dyn FixedSizeFile>, block: Range<u64>) {
         if self
-            .written
+            .written_ranges
             .back()
             .is_none_or(|(newest, _)| !std::ptr::addr_eq(newest.as_ptr(), Arc::as_ptr(handle)))
         {
-            while let Some((_, closed)) = self.written.pop_front_if(|(file, _)| file.strong_count() == 0) {
-                self.bytes -= closed.end - closed.start;
+            while let Some((_, closed)) =
+                self.written_ranges.pop_front_if(|(file, _)| file.strong_count() == 0)
+            {
+                self.cached_bytes -= closed.end - closed.start;
             }
             let from = block.start / CHUNK_BYTES * CHUNK_BYTES;
-            self.written.push_back((Arc::downgrade(handle), from..from));
+            self.written_ranges.push_back((Arc::downgrade(handle), from..from));
         }
-        let (_, range) = self.written.back_mut().expect("the queue is not empty");
-        self.bytes += block.end - range.end;
+        let (_, range) = self.written_ranges.back_mut().expect("the queue is not empty");
+        self.cached_bytes += block.end - range.end;
         range.end = block.end;
     }
 
     /// Returns the range to evict before the next block is written, or `None` if the cache is within its limit.
     pub fn next_eviction(&mut self) -> Option<PageCacheEvictionRange> {
-        let surplus = self.bytes.checked_sub(self.limit?)?.min(EVICT_BYTES_MAX) / CHUNK_BYTES * CHUNK_BYTES;
+        let surplus = self.cached_bytes.checked_sub(self.limit_bytes?)?.min(EVICT_BYTES_MAX) / CHUNK_BYTES
+            * CHUNK_BYTES;
         if surplus == 0 {
             return None;
         }
-        let (handle, range) = self.written.front_mut()?;
+        let (handle, range) = self.written_ranges.front_mut()?;
         let stale = range.start..range.end.min(range.start + surplus);
         range.start = stale.end;
-        self.bytes -= stale.end - stale.start;
+        self.cached_bytes -= stale.end - stale.start;
         let handle = handle.upgrade();
         if range.is_empty() {
-            self.written.pop_front();
+            self.written_ranges.pop_front();
         }
         Some(PageCacheEvictionRange { handle: handle?, range: stale })
     }
@@ -132,7 +135,7 @@ mod tests {
         assert_eq!(evictions(&mut cached), [("a".into(), 0..3)]);
         cached.record_write(&second, MIB..4 * MIB);
         assert_eq!(evictions(&mut cached), [("a".into(), 3..4), ("b".into(), 0..2)]);
-        assert_eq!(cached.bytes, 2 * MIB);
+        assert_eq!(cached.cached_bytes, 2 * MIB);
     }
 
     #[test]
@@ -141,7 +144,7 @@ mod tests {
         cached.set_limit(Some(0));
         cached.record_write(&only, 2 * MIB + 512..3 * MIB);
         assert_eq!(evictions(&mut cached), [("a".into(), 2..3)]);
-        assert!(cached.written.is_empty());
+        assert!(cached.written_ranges.is_empty());
     }
 
     #[test]
@@ -152,7 +155,7 @@ mod tests {
             cached.record_write(&segment, 0..MIB);
             assert_eq!(Arc::strong_count(&segment), 1);
         }
-        assert_eq!((cached.written.len(), cached.bytes), (1, MIB));
+        assert_eq!((cached.written_ranges.len(), cached.cached_bytes), (1, MIB));
     }
 
     #[test]

@@ -23,9 +23,9 @@ pub(crate) struct SpareSegmentPool {
     cluster: [u8; 16],
     incarnation: [u8; 16],
     ready: VecDeque<SpareSegment>,
-    in_flight: Option<u64>,
+    preallocating_segment_id: Option<u64>,
     next_segment_id: u64,
-    exhausted: Option<OsResource>,
+    exhausted_resource: Option<OsResource>,
     /// Priority of the preallocation in flight.
     priority: IoPriority,
 }
@@ -38,15 +38,15 @@ impl SpareSegmentPool {
         ready: VecDeque<SpareSegment>,
         next: u64,
     ) -> Self {
-        assert!(ready.iter().all(|spare| spare.header.segment < next), "segment ids are never reused");
+        assert!(ready.iter().all(|spare| spare.header.segment_id < next), "segment ids are never reused");
         Self {
             disk,
             cluster,
             incarnation,
             ready,
-            in_flight: None,
+            preallocating_segment_id: None,
             next_segment_id: next,
-            exhausted: None,
+            exhausted_resource: None,
             priority: IoPriority::default(),
         }
     }
@@ -64,38 +64,38 @@ impl SpareSegmentPool {
 
     /// Returns a task to preallocate another segment, if too few are ready and no task is in flight.
     pub(crate) fn next_task(&mut self, settings: &LogSettings) -> Option<PreallocateTask> {
-        if self.in_flight.is_some() || self.ready.len() >= settings.spares {
+        if self.preallocating_segment_id.is_some() || self.ready.len() >= settings.spare_segments {
             return None;
         }
         let header = SegmentHeader {
             alignment: settings.alignment,
-            segment: self.next_segment_id,
-            bytes: settings.segment_bytes,
+            segment_id: self.next_segment_id,
+            file_bytes: settings.segment_bytes,
             cluster: self.cluster,
             incarnation: self.incarnation,
         };
         // Preallocating the last spare segment is not urgent while all others are ready, unless the broker is rejecting
         // writes until it exists.
-        let is_last = !self.ready.is_empty() && self.ready.len() + 1 == settings.spares;
-        self.priority.set_high(!is_last || self.exhausted.is_some());
-        self.in_flight = Some(self.next_segment_id);
+        let is_last = !self.ready.is_empty() && self.ready.len() + 1 == settings.spare_segments;
+        self.priority.set_high(!is_last || self.exhausted_resource.is_some());
+        self.preallocating_segment_id = Some(self.next_segment_id);
         self.next_segment_id += 1;
         Some(PreallocateTask { disk: Arc::clone(&self.disk), header, priority: self.priority.clone() })
     }
 
     /// Handles the result of the task in flight. `wanted` is the number of spare segments that should be ready.
     pub(crate) fn complete_task(&mut self, prepared: PreallocateResult, wanted: usize) {
-        let in_flight = self.in_flight.take().expect("a preallocation task is in flight");
+        let in_flight = self.preallocating_segment_id.take().expect("a preallocation task is in flight");
         match prepared {
             PreallocateResult::Ready(spare) => {
-                assert_eq!(spare.header.segment, in_flight, "the segment belongs to the task in flight");
+                assert_eq!(spare.header.segment_id, in_flight, "the segment belongs to the task in flight");
                 self.ready.push_back(spare);
-                self.exhausted.take_if(|_| self.ready.len() >= wanted);
+                self.exhausted_resource.take_if(|_| self.ready.len() >= wanted);
             }
             PreallocateResult::Exhausted { resource: exhausted, .. } => {
                 // No file was created with this id. The next task reuses it, so that ids stay contiguous.
                 self.next_segment_id = in_flight;
-                self.exhausted = Some(exhausted);
+                self.exhausted_resource = Some(exhausted);
             }
         }
     }
@@ -106,17 +106,17 @@ impl SpareSegmentPool {
     }
 
     /// Returns the exhausted resource that made a recent preallocation fail, if any.
-    pub(crate) fn exhausted(&self) -> Option<OsResource> {
-        self.exhausted
+    pub(crate) fn exhausted_resource(&self) -> Option<OsResource> {
+        self.exhausted_resource
     }
 
     /// Returns the total size of the spare segments that are ready, in bytes.
     pub(crate) fn ready_bytes(&self) -> u64 {
-        self.ready.iter().map(|spare| spare.header.bytes).sum()
+        self.ready.iter().map(|spare| spare.header.file_bytes).sum()
     }
 
     /// Returns whether at least `wanted` spare segments are ready.
-    pub(crate) fn are_ready(&self, wanted: usize) -> bool {
+    pub(crate) fn has_ready_spares(&self, wanted: usize) -> bool {
         self.ready.len() >= wanted
     }
 }
@@ -137,13 +137,13 @@ mod tests {
         let at_first = task.priority.is_high();
         meanwhile(spares);
         let in_the_end = task.priority.is_high();
-        spares.complete_task(task.run().unwrap(), settings.spares);
+        spares.complete_task(task.run().unwrap(), settings.spare_segments);
         Some((at_first, in_the_end))
     }
 
     #[test]
     fn last_spare_has_low_priority_until_another_spare_is_taken() {
-        let settings = LogSettings { segment_bytes: 64 << 10, spares: 3, ..LogSettings::default() };
+        let settings = LogSettings { segment_bytes: 64 << 10, spare_segments: 3, ..LogSettings::default() };
         let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
         let mut spares = SpareSegmentPool::new(disk, ([1; 16], [2; 16]), VecDeque::new(), 1);
         let nothing = |_: &mut SpareSegmentPool| {};
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn priority_is_high_after_disk_full_and_before_shutdown() {
-        let settings = LogSettings { segment_bytes: 64 << 10, spares: 2, ..LogSettings::default() };
+        let settings = LogSettings { segment_bytes: 64 << 10, spare_segments: 2, ..LogSettings::default() };
         let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
         let mut spares = SpareSegmentPool::new(disk, ([1; 16], [2; 16]), VecDeque::new(), 1);
         while preallocate_next(&mut spares, &settings, |_| {}).is_some() {}
@@ -169,7 +169,7 @@ mod tests {
         assert!(!spares.next_task(&settings).unwrap().priority.is_high());
         let failure =
             PreallocateResult::Exhausted { resource: OsResource::Disk, file: "segment".into(), bytes: 1 };
-        spares.complete_task(failure, settings.spares);
+        spares.complete_task(failure, settings.spare_segments);
         assert_eq!(preallocate_next(&mut spares, &settings, |_| {}), Some((true, true)), "the disk was full");
         spares.take().unwrap();
         let end = |spares: &mut SpareSegmentPool| spares.raise_priority();
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn single_spare_is_always_preallocated_at_high_priority() {
-        let settings = LogSettings { segment_bytes: 64 << 10, spares: 1, ..LogSettings::default() };
+        let settings = LogSettings { segment_bytes: 64 << 10, spare_segments: 1, ..LogSettings::default() };
         let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
         let mut spares = SpareSegmentPool::new(disk, ([1; 16], [2; 16]), VecDeque::new(), 1);
         assert_eq!(preallocate_next(&mut spares, &settings, |_| {}), Some((true, true)));

@@ -16,14 +16,14 @@ pub struct PrefetchTask {
     extent: SegmentExtent,
     index: Index,
     /// The byte range within the entry's data, clamped to the end of the data.
-    part: Range<usize>,
-    behind_bytes: u64,
-    ahead_bytes: u64,
+    data_range: Range<usize>,
+    read_behind_bytes: u64,
+    read_ahead_bytes: u64,
 }
 
 impl PrefetchTask {
-    pub(super) fn new(extent: SegmentExtent, index: Index, part: Range<usize>) -> Self {
-        Self { extent, index, part, behind_bytes: 0, ahead_bytes: 0 }
+    pub(super) fn new(extent: SegmentExtent, index: Index, data_range: Range<usize>) -> Self {
+        Self { extent, index, data_range, read_behind_bytes: 0, read_ahead_bytes: 0 }
     }
 
     /// Returns the index of the entry.
@@ -36,13 +36,13 @@ impl PrefetchTask {
     /// them, so that the disk works while the reader does.
     #[must_use]
     pub fn with_read_ahead(self, bytes: u64) -> Self {
-        Self { ahead_bytes: bytes, ..self }
+        Self { read_ahead_bytes: bytes, ..self }
     }
 
     /// Also loads the preceding `bytes` bytes of the segment.
     #[must_use]
     pub fn with_read_behind(self, bytes: u64) -> Self {
-        Self { behind_bytes: bytes, ..self }
+        Self { read_behind_bytes: bytes, ..self }
     }
 
     /// Blocks until the ranges of all tasks are in the page cache. Ignores errors, because the reader will get the same
@@ -52,21 +52,23 @@ impl PrefetchTask {
         let mut previous = None;
         for Self { extent, .. } in tasks {
             let position = extent.sparse_index[0].position;
-            let block = (extent.segment, position);
+            let block = (extent.segment_id, position);
             let is_shared = previous.replace(block) == Some(block);
             extent.handle.prefetch(position, if is_shared { INDEX_INTERVAL_BYTES } else { 1 });
         }
-        let requested: Vec<_> = tasks.iter().filter_map(|task| Some((task, task.request()?))).collect();
+        let requested: Vec<_> = tasks.iter().filter_map(|task| Some((task, task.request_pages()?))).collect();
         for (task, range) in requested {
             task.extent.handle.load(range.start, range.end - range.start);
-            task.extent.handle.prefetch(range.end, task.ahead_bytes);
+            task.extent.handle.prefetch(range.end, task.read_ahead_bytes);
         }
     }
 
     /// Locates the bytes to load, and requests them from the disk.
-    fn request(&self) -> Option<Range<u64>> {
-        let (position, bytes) = self.extent.locate(self.index, self.part.clone(), PageAccess::Load).ok()?;
-        let range = position.saturating_sub(self.behind_bytes)..position + bytes as u64 + self.ahead_bytes;
+    fn request_pages(&self) -> Option<Range<u64>> {
+        let (position, bytes) =
+            self.extent.locate_entry_data(self.index, self.data_range.clone(), PageAccess::Load).ok()?;
+        let range =
+            position.saturating_sub(self.read_behind_bytes)..position + bytes as u64 + self.read_ahead_bytes;
         self.extent.handle.prefetch(range.start, range.end - range.start);
         Some(range)
     }

@@ -2,7 +2,7 @@
 //!
 //! Entries that were written a moment ago are assumed to be in the page cache, so the write path and the readers at
 //! the end of the log never query the kernel. For other reads, one query covers the following small entries too.
-//! Both kinds of knowledge expire: see [`Log::expire_residency`](crate::Log::expire_residency).
+//! Both kinds of knowledge expire: see [`Log::expire_page_cache_residency`](crate::Log::expire_residency).
 
 use std::cell::Cell;
 
@@ -26,39 +26,45 @@ pub enum ReadBlockingPolicy {
 #[derive(Debug, Default)]
 pub(super) struct KnownResidency {
     /// The result of the last query: a segment, and the start and end of a resident range in it.
-    confirmed: Cell<(u64, u64, u64)>,
+    last_resident_range: Cell<(u64, u64, u64)>,
     /// The number of the current period, and the last entry that was written before it.
-    period: Option<(u64, Index)>,
+    current_period: Option<(u64, Index)>,
     /// The last entry that is not recent.
-    last_old: Index,
+    last_non_recent_index: Index,
 }
 
 impl KnownResidency {
     /// Discards what may be outdated at the time `now_us`. `last` is the last entry on disk.
     pub(super) fn expire(&mut self, now_us: u64, last: Index) {
-        self.confirmed.take();
+        self.last_resident_range.take();
         let current = now_us / RECENT_PERIOD_US;
-        self.last_old = match self.period {
+        self.last_non_recent_index = match self.current_period {
             Some((period, _)) if period == current => return,
             Some((period, before)) if period + 1 == current => before,
             _ => last,
         };
-        self.period = Some((current, last));
+        self.current_period = Some((current, last));
     }
 
     /// Returns whether the entry at `index` was written a moment ago.
-    pub(super) fn is_recent(&self, index: Index) -> bool {
-        self.period.is_some() && index > self.last_old
+    pub(super) fn is_recently_written(&self, index: Index) -> bool {
+        self.current_period.is_some() && index > self.last_non_recent_index
     }
 
     /// Returns whether a range of a segment's file is in the page cache.
-    pub(super) fn contains(&self, segment: u64, file: &dyn FixedSizeFile, position: u64, bytes: u64) -> bool {
-        let (known_segment, start, end) = self.confirmed.get();
+    pub(super) fn is_resident(
+        &self,
+        segment: u64,
+        file: &dyn FixedSizeFile,
+        position: u64,
+        bytes: u64,
+    ) -> bool {
+        let (known_segment, start, end) = self.last_resident_range.get();
         if known_segment == segment && start <= position && position + bytes <= end {
             return true;
         }
         let resident = file.resident_bytes(position, bytes.max(QUERY_BYTES_MIN));
-        self.confirmed.set((segment, position, position + resident));
+        self.last_resident_range.set((segment, position, position + resident));
         resident >= bytes
     }
 }

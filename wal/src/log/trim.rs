@@ -6,14 +6,14 @@
 
 use std::sync::Arc;
 
-use crate::{Disk, SyncError, recovery::segment_scan::segments_of};
+use crate::{Disk, SyncError, recovery::segment_scan::segment_names_and_ids};
 
 /// A task that deletes the files of trimmed segments. It can run on any thread.
 #[derive(Debug)]
 pub struct DeleteSegmentsTask {
     pub(crate) disk: Arc<dyn Disk>,
     /// Id of the first segment to keep.
-    pub(crate) first_kept: u64,
+    pub(crate) first_kept_segment_id: u64,
 }
 
 impl DeleteSegmentsTask {
@@ -25,7 +25,8 @@ impl DeleteSegmentsTask {
     pub fn run(&self) -> Result<u64, SyncError> {
         let names =
             self.disk.list().map_err(|source| SyncError::new("list", "the data directory", source))?;
-        let trimmed = segments_of(&names).take_while(|(_, segment)| *segment < self.first_kept);
+        let trimmed =
+            segment_names_and_ids(&names).take_while(|(_, segment)| *segment < self.first_kept_segment_id);
         let mut count = 0;
         for (name, _) in trimmed {
             self.disk.remove(name).map_err(|source| SyncError::new("remove", name, source))?;

@@ -12,31 +12,31 @@ use crate::{Entry, EntryId, Index};
 #[derive(Debug)]
 pub(crate) struct UnsyncedEntries {
     /// The last durable entry.
-    base: EntryId,
+    last_durable: EntryId,
     entries: VecDeque<(Entry, EntryId)>,
     /// Total encoded size of the entries in bytes.
-    bytes: usize,
+    encoded_bytes: usize,
 }
 
 impl UnsyncedEntries {
-    pub(crate) fn new(base: EntryId) -> Self {
-        Self { base, entries: VecDeque::new(), bytes: 0 }
+    pub(crate) fn new(last_durable: EntryId) -> Self {
+        Self { last_durable, entries: VecDeque::new(), encoded_bytes: 0 }
     }
 
-    pub(crate) fn base(&self) -> EntryId {
-        self.base
+    pub(crate) fn last_durable(&self) -> EntryId {
+        self.last_durable
     }
 
-    pub(crate) fn last(&self) -> EntryId {
-        self.entries.back().map_or(self.base, |(_, position)| *position)
+    pub(crate) fn last_entry_id(&self) -> EntryId {
+        self.entries.back().map_or(self.last_durable, |(_, position)| *position)
     }
 
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        self.encoded_bytes
     }
 
     pub(crate) fn push(&mut self, entry: Entry) {
-        let last = self.last();
+        let last = self.last_entry_id();
         assert_eq!(entry.index, last.index + 1, "appended entries are contiguous");
         assert!(
             entry.term >= last.term,
@@ -45,8 +45,8 @@ impl UnsyncedEntries {
             entry.index,
             last.term
         );
-        let position = last.advance(&entry);
-        self.bytes += entry.encoded_bytes();
+        let position = last.successor(&entry);
+        self.encoded_bytes += entry.encoded_bytes();
         self.entries.push_back((entry, position));
     }
 
@@ -54,9 +54,9 @@ impl UnsyncedEntries {
     pub(crate) fn truncate_after(&mut self, last: Index) {
         while self.entries.back().is_some_and(|(entry, _)| entry.index > last) {
             let (entry, _) = self.entries.pop_back().expect("the tail is not empty");
-            self.bytes -= entry.encoded_bytes();
+            self.encoded_bytes -= entry.encoded_bytes();
         }
-        assert_eq!(self.last().index, last, "a truncation keeps the entry before it");
+        assert_eq!(self.last_entry_id().index, last, "a truncation keeps the entry before it");
     }
 
     /// Drops all entries. The log now ends with `base`, which is durable.
@@ -66,18 +66,18 @@ impl UnsyncedEntries {
 
     /// Drops the entries up to `last`, which are now durable and are read from disk.
     pub(crate) fn mark_durable(&mut self, last: Index) {
-        while self.base.index < last {
+        while self.last_durable.index < last {
             let (entry, position) =
                 self.entries.pop_front().expect("entries that became durable were in the tail");
-            self.bytes -= entry.encoded_bytes();
-            self.base = position;
+            self.encoded_bytes -= entry.encoded_bytes();
+            self.last_durable = position;
         }
     }
 
     /// Returns the id of the entry at `index`, if that entry is the last durable one or is in the tail.
-    pub(crate) fn position(&self, index: Index) -> Option<EntryId> {
-        match index.checked_sub(self.base.index)? {
-            0 => Some(self.base),
+    pub(crate) fn entry_id(&self, index: Index) -> Option<EntryId> {
+        match index.checked_sub(self.last_durable.index)? {
+            0 => Some(self.last_durable),
             _ => self.find(index).map(|(_, position)| *position),
         }
     }
@@ -93,7 +93,7 @@ impl UnsyncedEntries {
     }
 
     fn find(&self, index: Index) -> Option<&(Entry, EntryId)> {
-        let at = index.checked_sub(self.base.index + 1)?;
+        let at = index.checked_sub(self.last_durable.index + 1)?;
         self.entries.get(usize::try_from(at).ok()?)
     }
 }

@@ -22,34 +22,34 @@ impl Log {
             return None;
         }
         let block = self.next_block();
-        let vote = self.votes.write();
+        let vote = self.votes.next_write();
         if block.is_none() && vote.is_none() {
             return None;
         }
         self.tasks_issued += 1;
         self.in_flight = Some(InFlightWrite {
-            number: self.tasks_issued,
+            task_id: self.tasks_issued,
             has_vote: vote.is_some(),
             block: block.as_ref().map(|write| InFlightBlock {
                 location: BlockLocation {
                     handle: Arc::clone(&write.handle),
-                    segment: write.header.segment,
+                    segment_id: write.header.segment_id,
                     alignment: write.alignment,
                     position: write.salt.position,
-                    first: write.header.first_index,
-                    last: write.last(),
+                    first_index: write.header.first_index,
+                    last_entry: write.last_entry(),
                 },
-                written: write.last(),
+                last_entry: write.last_entry(),
                 padded_bytes: write.padded_bytes(),
                 is_sync_marker: write.entries.is_empty(),
             }),
         });
-        Some(WriteTask { number: self.tasks_issued, vote, block })
+        Some(WriteTask { task_id: self.tasks_issued, vote, block })
     }
 
     /// Builds the next block from as many staged entries as fit (group commit).
     fn next_block(&mut self) -> Option<BlockWrite> {
-        assert!(self.written == self.durable(), "the previous block must be durable");
+        assert!(self.written_index == self.durable_index(), "the previous block must be durable");
         let first = self.tail.iter().next().map(|(entry, _)| entry.encoded_bytes());
         if first.is_none() {
             self.sync_marker_requested &= self.is_last_block_unproven;
@@ -58,8 +58,8 @@ impl Log {
             }
         }
         let reason = self.ensure_capacity(BLOCK_HEADER_BYTES + first.unwrap_or(0))?;
-        let active = self.active.as_mut().expect("ensure_capacity set the active segment");
-        let remaining = active.header.bytes - active.position;
+        let active = self.active_segment.as_mut().expect("ensure_capacity set the active segment");
+        let remaining = active.header.file_bytes - active.write_position;
         let bytes_max = usize::try_from(remaining).unwrap_or(usize::MAX).min(self.settings.block_bytes_max);
 
         let mut entries = Vec::new();
@@ -70,53 +70,58 @@ impl Log {
                 bytes -= entry.encoded_bytes();
                 break;
             }
-            entries.push((entry.clone(), position.chain));
+            entries.push((entry.clone(), position.chained_crc));
         }
         self.sync_marker_requested &= !entries.is_empty();
         let bounded = "a block is no larger than a segment";
-        let base = self.tail.base();
+        let base = self.tail.last_durable();
         let header = block::BlockHeader {
             kind: reason,
-            entries: u32::try_from(entries.len()).expect(bounded),
-            length: u32::try_from(bytes - BLOCK_HEADER_BYTES).expect(bounded),
-            segment: active.header.segment,
+            entry_count: u32::try_from(entries.len()).expect(bounded),
+            entries_bytes: u32::try_from(bytes - BLOCK_HEADER_BYTES).expect(bounded),
+            segment_id: active.header.segment_id,
             first_index: base.index + 1,
             prev_term: base.term,
-            prev_chain: base.chain,
-            durable: base.index,
-            commit: self.commit.min(base.index),
+            prev_chained_crc: base.chained_crc,
+            durable_index: base.index,
+            commit_index: self.commit_index.min(base.index),
         };
         let alignment = active.header.alignment;
         let salt = ChecksumSalt {
             incarnation: self.incarnation,
-            segment: header.segment,
-            position: active.position,
+            segment_id: header.segment_id,
+            position: active.write_position,
         };
         let eviction = self.page_cache.next_eviction();
-        active.position += block::align_up(header.bytes(), alignment);
-        self.page_cache.record_write(&active.handle, salt.position..active.position);
-        assert!(active.position <= active.header.bytes, "a block does not leave its segment");
-        self.written = base.index + u64::from(header.entries);
+        active.write_position += block::align_up(header.unpadded_bytes(), alignment);
+        self.page_cache.record_write(&active.handle, salt.position..active.write_position);
+        assert!(active.write_position <= active.header.file_bytes, "a block does not leave its segment");
+        self.written_index = base.index + u64::from(header.entry_count);
         Some(BlockWrite { handle: Arc::clone(&active.handle), salt, alignment, header, entries, eviction })
     }
 
     /// Ensures that `bytes` fit into the active segment, switching to a spare segment if needed. Returns the kind of
     /// the next block, or `None` if it needs a spare segment and none is ready.
     fn ensure_capacity(&mut self, bytes: usize) -> Option<BlockKind> {
-        let may_roll = bytes > BLOCK_HEADER_BYTES && self.spares.are_ready(self.settings.spares);
-        let reason = match &self.active {
+        let may_roll =
+            bytes > BLOCK_HEADER_BYTES && self.spares.has_ready_spares(self.settings.spare_segments);
+        let reason = match &self.active_segment {
             _ if self.truncation_pending => BlockKind::Truncation,
             None => BlockKind::First,
-            Some(active) if active.header.bytes - active.position < bytes as u64 => BlockKind::Roll,
+            Some(active) if active.header.file_bytes - active.write_position < bytes as u64 => {
+                BlockKind::Roll
+            }
             Some(_) if self.roll_requested && may_roll => BlockKind::Roll,
             // The segment was created with a larger size, and would delay retention.
-            Some(active) if active.position >= self.settings.segment_bytes && may_roll => BlockKind::Roll,
+            Some(active) if active.write_position >= self.settings.segment_bytes && may_roll => {
+                BlockKind::Roll
+            }
             Some(_) => return Some(BlockKind::Follows),
         };
         let SpareSegment { handle, header } = self.spares.take()?;
-        self.votes.set_newest_segment(header.segment);
-        let position = header.first_position();
-        self.active = Some(ActiveSegment { handle, header, position });
+        self.votes.set_newest_segment(header.segment_id);
+        let write_position = header.first_block_position();
+        self.active_segment = Some(ActiveSegment { handle, header, write_position });
         (self.truncation_pending, self.roll_requested) = (false, false);
         Some(reason)
     }
@@ -128,26 +133,27 @@ impl Log {
     #[expect(clippy::needless_pass_by_value, reason = "a completion is consumed once")]
     pub fn handle_synced(&mut self, completion: WriteCompletion) {
         let outstanding = self.in_flight.take().expect("a write task is in flight");
-        assert_eq!(outstanding.number, completion.number(), "write tasks complete in order");
+        assert_eq!(outstanding.task_id, completion.task_id(), "write tasks complete in order");
         if outstanding.has_vote {
             self.votes.mark_synced();
             self.counters.vote_syncs += 1;
         }
-        if let Some(InFlightBlock { location, written, padded_bytes, is_sync_marker }) = outstanding.block {
-            self.counters.blocks += 1;
+        if let Some(InFlightBlock { location, last_entry, padded_bytes, is_sync_marker }) = outstanding.block
+        {
+            self.counters.synced_blocks += 1;
             self.counters.block_bytes += padded_bytes;
             self.counters.log_syncs += 1;
             self.is_last_block_unproven = !is_sync_marker;
-            if written.term >= self.highest_term_entry.term {
-                self.highest_term_entry = written;
+            if last_entry.term >= self.highest_term_entry.term {
+                self.highest_term_entry = last_entry;
             }
             // Skip a block whose entries were all truncated while it was in flight. They are on disk, but not in the
             // log.
-            if location.last.index >= location.first {
-                self.tail.mark_durable(location.last.index);
-                self.extents.push(location);
+            if location.last_entry.index >= location.first_index {
+                self.tail.mark_durable(location.last_entry.index);
+                self.extents.push_block(location);
             }
         }
-        self.generations.mark_synced(self.durable(), self.votes.durable());
+        self.durability.mark_synced(self.durable_index(), self.votes.durable_vote_number());
     }
 }

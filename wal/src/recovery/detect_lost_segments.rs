@@ -10,7 +10,7 @@ use crate::{
     CorruptionDetails, Disk, SyncError,
     error::{OpenError, io_error},
     format::{segment::file_name, vote_file},
-    recovery::segment_scan::segments_of,
+    recovery::segment_scan::segment_names_and_ids,
 };
 
 /// The marker that replaces the content of the vote file while the end of the log is lost.
@@ -20,7 +20,7 @@ const END_LOST_MARKER: &[u8] = b"the newest part of the log is lost";
 ///
 /// # Errors
 /// Returns [`SyncError`] if the vote file cannot be written.
-pub fn mark_end_lost(disk: &dyn Disk) -> Result<(), SyncError> {
+pub fn mark_log_end_lost(disk: &dyn Disk) -> Result<(), SyncError> {
     disk.replace(vote_file::NAME, END_LOST_MARKER)
         .map_err(|source| SyncError::new("write", vote_file::NAME, source))
 }
@@ -31,12 +31,16 @@ pub fn mark_end_lost(disk: &dyn Disk) -> Result<(), SyncError> {
 /// Returns an I/O error if the directory cannot be listed.
 pub fn has_log(disk: &dyn Disk) -> io::Result<bool> {
     let names = disk.list()?;
-    Ok(segments_of(&names).next().is_some() || names.iter().any(|name| name == vote_file::NAME))
+    Ok(segment_names_and_ids(&names).next().is_some() || names.iter().any(|name| name == vote_file::NAME))
 }
 
 /// Checks that the newest segment that this broker wrote to still exists. Returns its id, or 0 if the id is unknown.
-pub(crate) fn check_end(disk: &dyn Disk, names: &[String], incarnation: [u8; 16]) -> Result<u64, OpenError> {
-    let last_existing = segments_of(names).last().map_or(0, |(_, id)| id);
+pub(crate) fn check_newest_segment_exists(
+    disk: &dyn Disk,
+    names: &[String],
+    incarnation: [u8; 16],
+) -> Result<u64, OpenError> {
+    let last_existing = segment_names_and_ids(names).last().map_or(0, |(_, id)| id);
     let lost = |id, expected: &str, found: &str| {
         let (file, expected, found) = (file_name(id), expected.into(), found.into());
         Err(OpenError::EndLost(CorruptionDetails { file, offset: 0, expected, found }))
@@ -51,7 +55,7 @@ pub(crate) fn check_end(disk: &dyn Disk, names: &[String], incarnation: [u8; 16]
         content => content.and_then(|content| vote_file::newest_segment(&content, incarnation)).unwrap_or(0),
     };
     // Later segments may exist: they are unused spare segments.
-    if newest > 0 && !segments_of(names).any(|(_, id)| id == newest) {
+    if newest > 0 && !segment_names_and_ids(names).any(|(_, id)| id == newest) {
         return lost(newest, "the newest segment that was written to", "no file");
     }
     Ok(newest)

@@ -13,7 +13,7 @@ use crate::{
         repair::{infer_header, read_salvageable},
         segment_ranges::SegmentRanges,
     },
-    recovery::{detect_lost_segments::check_end, segment_scan::segments_of},
+    recovery::{detect_lost_segments::check_newest_segment_exists, segment_scan::segment_names_and_ids},
 };
 
 /// The last entry of a log. The broker has acknowledged no later one.
@@ -24,7 +24,7 @@ pub struct LogEnd {
     /// The term of the last entry, or `Term::MAX` if only its index is known.
     pub term: Term,
     /// The highest index that is known to be committed.
-    pub commit: Index,
+    pub commit_index: Index,
 }
 
 impl LogEnd {
@@ -36,22 +36,26 @@ impl LogEnd {
     pub fn read(disk: &dyn Disk, incarnation: [u8; 16]) -> Result<Option<Self>, OpenError> {
         let failed = |source| io_error("list", "the data directory", source);
         let names = disk.list().map_err(failed)?;
-        let in_use = match check_end(disk, &names, incarnation) {
+        let in_use = match check_newest_segment_exists(disk, &names, incarnation) {
             Err(OpenError::EndLost(_)) => return Ok(None),
             in_use => in_use?,
         };
         let mut end = Self::default();
-        for start in SegmentRanges::read(disk).map_err(failed)?.used.iter().rev() {
+        for start in SegmentRanges::read(disk).map_err(failed)?.used_segments.iter().rev() {
             let header = match infer_header(disk, &names, start.id) {
                 Ok(header) => SegmentHeader { incarnation, ..header },
                 Err(RepairError::Read(error)) => return Err(error),
                 // A crash can leave the first spare segment of an empty log without a header.
-                Err(_) if in_use == 0 && segments_of(&names).count() == 1 && is_blank(disk, start.id)? => {
+                Err(_)
+                    if in_use == 0
+                        && segment_names_and_ids(&names).count() == 1
+                        && is_segment_blank(disk, start.id)? =>
+                {
                     break;
                 }
                 Err(_) => return Ok(None),
             };
-            let (bytes, is_whole) = read_salvageable(disk, &segment::file_name(start.id), header.bytes)?;
+            let (bytes, is_whole) = read_salvageable(disk, &segment::file_name(start.id), header.file_bytes)?;
             let is_zeroed = segment::is_zero(&bytes);
             if is_zeroed && start.id > in_use {
                 continue;
@@ -65,8 +69,11 @@ impl LogEnd {
             });
             match last {
                 Some(block) => {
-                    end =
-                        Self { index: block.last.index, term: block.last.term, commit: block.header.commit };
+                    end = Self {
+                        index: block.last_entry.index,
+                        term: block.last_entry.term,
+                        commit_index: block.header.commit_index,
+                    };
                     break;
                 }
                 // Only the newest segment can be without a block after a crash, and its header is then intact.
@@ -75,10 +82,10 @@ impl LogEnd {
             }
         }
         // A log that starts directly after its checkpoint has no block.
-        let index = checkpoint::indexes(&names).max().unwrap_or(0);
+        let index = checkpoint::indexes_in_file_names(&names).max().unwrap_or(0);
         Ok(Some(match index > end.index {
-            true => Self { index, term: Term::MAX, commit: index },
-            false => Self { commit: end.commit.max(index), ..end },
+            true => Self { index, term: Term::MAX, commit_index: index },
+            false => Self { commit_index: end.commit_index.max(index), ..end },
         }))
     }
 
@@ -93,15 +100,15 @@ impl LogEnd {
     /// Returns whether the Log Matching property proves that this log includes the entry `committed`.
     #[must_use]
     pub fn includes(self, committed: EntryId) -> bool {
-        committed.index <= self.commit || committed.term == self.term && committed.index <= self.index
+        committed.index <= self.commit_index || committed.term == self.term && committed.index <= self.index
     }
 }
 
 /// Returns whether segment `id` holds only zeros.
-fn is_blank(disk: &dyn Disk, id: u64) -> Result<bool, OpenError> {
+fn is_segment_blank(disk: &dyn Disk, id: u64) -> Result<bool, OpenError> {
     let name = segment::file_name(id);
     let mut bytes = Vec::new();
-    let read = disk.open(&name).and_then(|handle| segment::read_whole(&*handle, &mut bytes));
+    let read = disk.open(&name).and_then(|handle| segment::read_whole_file(&*handle, &mut bytes));
     read.map_err(|source| io_error("read", &name, source))?;
     Ok(segment::is_zero(&bytes))
 }

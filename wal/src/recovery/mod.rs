@@ -26,9 +26,9 @@ pub mod snapshot_install;
 
 use std::{collections::VecDeque, sync::Arc};
 
-use detect_lost_segments::check_end;
+use detect_lost_segments::check_newest_segment_exists;
 use replay::RecoveryPlan;
-use segment_scan::{SegmentOwner, SegmentScanner, segments_of};
+use segment_scan::{SegmentOwner, SegmentScanner, segment_names_and_ids};
 use sequor_injected_bugs::inject_bug;
 
 use crate::{
@@ -54,7 +54,7 @@ pub struct RecoveredLog {
     /// The recovered vote. If it is known, it has been rewritten and is durable.
     pub vote: RecoveredVote,
     /// Highest commit index found. Never above the last index.
-    pub commit: Index,
+    pub commit_index: Index,
 }
 
 /// Recovers and opens the log of a data directory. Reads every segment once, and returns when all visible entries are
@@ -73,7 +73,7 @@ pub fn open(
     identity: &BrokerIdentity,
     settings: LogSettings,
 ) -> Result<RecoveredLog, OpenError> {
-    open_trimmed(EntryId::start(&identity.cluster), disk, identity, settings, |_, _| {})
+    open_trimmed(EntryId::before_first_entry(&identity.cluster), disk, identity, settings, |_, _| {})
 }
 
 /// Like [`open`], for a log that may have been trimmed. The caller has the state after the entry `trimmed_to`, so the
@@ -135,10 +135,14 @@ pub(crate) fn recover(
         return Err(OpenError::Settings { reason });
     }
     let names = disk.list().map_err(|source| io_error("list", "the data directory", source))?;
-    let in_use = if end_check == LogEndCheck::Required { check_end(&*disk, &names, incarnation)? } else { 0 };
+    let in_use = if end_check == LogEndCheck::Required {
+        check_newest_segment_exists(&*disk, &names, incarnation)?
+    } else {
+        0
+    };
     let owner = SegmentOwner { cluster: identity.cluster, incarnation };
-    let from_table = table.and_then(|table| table.open(owner, trimmed_to, &*disk, &names).ok());
-    let mut read = |scanner| read_all(scanner, &*disk, &names, &mut on_progress);
+    let from_table = table.and_then(|table| table.open_segments(owner, trimmed_to, &*disk, &names).ok());
+    let mut read = |scanner| scan_remaining_segments(scanner, &*disk, &names, &mut on_progress);
     let (mut scanner, plan) = match from_table.map(&mut read) {
         Some(Ok(read)) => read,
         Some(Err(OpenError::Corrupt(corruption))) if corruption.offset > u64::from(SECTOR_BYTES_MAX) => {
@@ -153,11 +157,12 @@ pub(crate) fn recover(
 
     // From here on, recovery modifies the disk. It first rewrites the vote file, which must not record a segment as the
     // newest if recovery is about to delete that segment.
-    let newest = scanner.replay.active.as_ref().map_or(0, |active| active.header.segment);
+    let newest_segment_id =
+        scanner.replay.active_segment.as_ref().map_or(0, |active| active.header.segment_id);
     let (vote, state) = match vote {
         Ok((mut file, vote)) => {
-            let record = VoteRecord { vote, newest };
-            rewrite(&mut file, record)?;
+            let record = VoteRecord { vote, newest_segment_id };
+            rewrite_vote_file(&mut file, record)?;
             (Some((file, record)), RecoveredVote::Known(vote))
         }
         Err(corruption) => (None, RecoveredVote::Corrupt(corruption)),
@@ -165,17 +170,17 @@ pub(crate) fn recover(
     if !names.iter().any(|name| name == vote_file::NAME) && vote.is_none() {
         vote_file::mark_lost(&*disk).map_err(|source| SyncError::new("create", vote_file::NAME, source))?;
     }
-    let next_segment = remove_leftovers(&*disk, &scanner, &plan, &settings, trimmed_to)?;
+    let next_segment = remove_unusable_segments(&*disk, &scanner, &plan, &settings, trimmed_to)?;
     let spares = scanner.spares(next_segment);
-    let used = scanner.replay.active.as_ref().map(|active| &active.handle);
+    let used = scanner.replay.active_segment.as_ref().map(|active| &active.handle);
     let unsynced = used.into_iter().chain(spares.iter().map(|spare| &spare.handle));
     for handle in unsynced {
         inject_bug!(TrustUnsynced, continue);
         handle.sync().map_err(|source| SyncError::new("sync", handle.name(), source))?;
     }
 
-    let commit = scanner.replay.commit.max(trimmed_to.index);
-    scanner.replay.commit = commit;
+    let commit_index = scanner.replay.commit_index.max(trimmed_to.index);
+    scanner.replay.commit_index = commit_index;
     let spares = SpareSegmentPool::new(disk, (identity.cluster, incarnation), spares, next_segment);
     let log = Log::new(
         settings,
@@ -185,11 +190,11 @@ pub(crate) fn recover(
         spares,
         VoteTracker::new(vote),
     );
-    Ok(RecoveredLog { log, vote: state, commit })
+    Ok(RecoveredLog { log, vote: state, commit_index })
 }
 
 /// Deletes unfinished and torn segments and all segments above them (step 3 of recovery). Returns the next segment id.
-fn remove_leftovers(
+fn remove_unusable_segments(
     disk: &dyn Disk,
     scanner: &SegmentScanner,
     plan: &RecoveryPlan,
@@ -197,10 +202,10 @@ fn remove_leftovers(
     trimmed_to: EntryId,
 ) -> Result<u64, SyncError> {
     let next_segment =
-        scanner.first_leftover(&plan.segments_to_remove, settings).unwrap_or(scanner.next_segment);
+        scanner.first_unusable_segment(&plan.segments_to_remove, settings).unwrap_or(scanner.next_segment_id);
     // Segment 1 always starts with the first entry of the cluster, so a trimmed log must not reuse that id.
     let next_segment = next_segment.max(if trimmed_to.index > 0 { 2 } else { 1 });
-    for segment in (next_segment..scanner.next_segment).rev() {
+    for segment in (next_segment..scanner.next_segment_id).rev() {
         let name = segment::file_name(segment);
         disk.remove(&name).map_err(|source| SyncError::new("remove", &name, source))?;
     }
@@ -208,14 +213,14 @@ fn remove_leftovers(
 }
 
 /// Reads all segments that the scanner has not seen yet.
-fn read_all(
+fn scan_remaining_segments(
     mut scanner: SegmentScanner,
     disk: &dyn Disk,
     names: &[String],
     on_progress: &mut impl FnMut(u64, u64),
 ) -> Result<(SegmentScanner, RecoveryPlan), OpenError> {
-    let first = scanner.next_segment;
-    let unread = || segments_of(names).filter(|(_, segment)| *segment >= first);
+    let first = scanner.next_segment_id;
+    let unread = || segment_names_and_ids(names).filter(|(_, segment)| *segment >= first);
     let all = unread().count() as u64;
     let mut ahead = VecDeque::with_capacity(PREFETCH_SEGMENTS);
     let mut rest = unread().peekable();
@@ -230,10 +235,10 @@ fn read_all(
         let (segment, handle) = ahead.pop_front().expect("as many segments as were counted");
         scanner.check_no_gap(segment)?;
         scanner.check_previous_finished()?;
-        scanner.add_open(handle, segment)?;
+        scanner.scan_open_segment(handle, segment)?;
     }
     let plan = scanner.replay.recovery_plan()?;
-    scanner.replay.check_start()?;
+    scanner.replay.check_log_start()?;
     Ok((scanner, plan))
 }
 
@@ -247,8 +252,8 @@ fn load_or_create_vote(
 ) -> Result<Result<(VoteFile, Vote), CorruptionDetails>, OpenError> {
     if !names.iter().any(|name| name == vote_file::NAME) {
         // The vote file is created before the first segment, so if segments exist, the vote file was lost.
-        if segments_of(names).next().is_some() {
-            return Ok(Err(vote_file::missing()));
+        if segment_names_and_ids(names).next().is_some() {
+            return Ok(Err(vote_file::missing_file_corruption()));
         }
         let created = VoteFile::create(disk, incarnation, VoteRecord::default());
         created.map_err(|source| SyncError::new("create", vote_file::NAME, source))?;
@@ -262,10 +267,10 @@ fn load_or_create_vote(
 }
 
 /// Writes and syncs the vote as the next two generations, so that all four copies are valid and durable.
-fn rewrite(file: &mut VoteFile, record: VoteRecord) -> Result<(), SyncError> {
+fn rewrite_vote_file(file: &mut VoteFile, record: VoteRecord) -> Result<(), SyncError> {
     inject_bug!(TrustUnsynced, return Ok(()));
     for _ in 0..2 {
-        let update = file.update(record);
+        let update = file.prepare_write(record);
         update.write().map_err(|source| SyncError::new("write", vote_file::NAME, source))?;
         update.sync().map_err(|source| SyncError::new("sync", vote_file::NAME, source))?;
     }

@@ -56,14 +56,14 @@ pub(crate) const FAULTS_MAX: usize = 100;
 pub(crate) struct LogReplay {
     /// Segments up to this entry may have been trimmed.
     trimmed_to: EntryId,
-    pub(crate) start: EntryId,
-    pub(crate) last: EntryId,
+    pub(crate) entry_before_first: EntryId,
+    pub(crate) last_entry: EntryId,
     pub(crate) terms: TermMap,
     pub(crate) extents: SegmentExtents,
     /// Highest commit index in any replayed block.
-    pub(crate) commit: Index,
+    pub(crate) commit_index: Index,
     /// The segment that holds the last block.
-    pub(crate) active: Option<ActiveSegment>,
+    pub(crate) active_segment: Option<ActiveSegment>,
     /// Whether the last block has entries and no later block proves that it was durable.
     pub(crate) is_last_block_unproven: bool,
     /// The last entry of the highest term in any valid block, visible or not.
@@ -72,13 +72,13 @@ pub(crate) struct LogReplay {
     pub(crate) truncations: Vec<Truncation>,
     faults: UnresolvedFaults,
     /// Segments that hold data but no valid block.
-    dirty: Vec<u64>,
+    segments_without_valid_block: Vec<u64>,
     /// The last entry of the last valid block, visible or not.
     last_scanned: EntryId,
     /// Whether data is missing after the last valid block, in which case the next block need not follow it.
     has_gap: bool,
     /// Whether a whole segment file is missing or belongs to another broker.
-    file_lost: bool,
+    is_segment_file_lost: bool,
 }
 
 /// The cleanup that recovery must do after a replay that found no corruption.
@@ -93,8 +93,8 @@ pub(crate) struct RecoveryPlan {
 /// A segment that hides the entries after `last` in all earlier segments.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Truncation {
-    pub(crate) segment: u64,
-    pub(crate) last: Index,
+    pub(crate) segment_id: u64,
+    pub(crate) last_kept_index: Index,
 }
 
 /// The faults that no truncation has hidden so far.
@@ -116,43 +116,43 @@ struct PendingFault {
 impl LogReplay {
     /// Starts the replay of a log that may have been trimmed up to the entry `trimmed_to`.
     pub(crate) fn new(trimmed_to: EntryId) -> Self {
-        let start = trimmed_to;
+        let entry_before_first = trimmed_to;
         Self {
             trimmed_to,
-            start,
-            last: start,
-            terms: TermMap::new(start),
-            extents: SegmentExtents::new(start.index),
-            commit: 0,
-            active: None,
+            entry_before_first,
+            last_entry: entry_before_first,
+            terms: TermMap::new(entry_before_first),
+            extents: SegmentExtents::new(entry_before_first.index),
+            commit_index: 0,
+            active_segment: None,
             is_last_block_unproven: false,
-            highest_term_entry: start,
+            highest_term_entry: entry_before_first,
             truncations: Vec::new(),
             faults: UnresolvedFaults::default(),
-            dirty: Vec::new(),
-            last_scanned: start,
+            segments_without_valid_block: Vec::new(),
+            last_scanned: entry_before_first,
             has_gap: false,
-            file_lost: false,
+            is_segment_file_lost: false,
         }
     }
 
-    /// Resumes a replay after the segments of a segment table, which hold the entries after `start` up to `last`. The
+    /// Resumes a replay after the segments of a segment table, which hold the entries after `entry_before_first` up to `last_entry`. The
     /// third id is the last entry of the highest term.
     pub(crate) fn resume(
         trimmed_to: EntryId,
-        (start, last, latest): (EntryId, EntryId, EntryId),
+        (entry_before_first, last_entry, latest): (EntryId, EntryId, EntryId),
         terms: TermMap,
         extents: SegmentExtents,
-        active: ActiveSegment,
+        active_segment: ActiveSegment,
     ) -> Self {
-        let (commit, active, reached) = (last.index, Some(active), last);
+        let (commit_index, active_segment, reached) = (last_entry.index, Some(active_segment), last_entry);
         Self {
-            start,
-            last,
+            entry_before_first,
+            last_entry,
             terms,
             extents,
-            commit,
-            active,
+            commit_index,
+            active_segment,
             highest_term_entry: latest,
             last_scanned: reached,
             ..Self::new(trimmed_to)
@@ -161,14 +161,14 @@ impl LogReplay {
 
     /// Replays the next segment, which must not be blank. Reads older segments to verify the predecessor of a
     /// truncation.
-    pub(crate) fn add(
+    pub(crate) fn replay_segment(
         &mut self,
         handle: &Arc<dyn FixedSizeFile>,
         header: &SegmentHeader,
         scan: SegmentScan,
     ) -> Result<(), ReadError> {
-        if scan.is_dirty() {
-            self.dirty.push(scan.segment);
+        if scan.has_only_invalid_data() {
+            self.segments_without_valid_block.push(scan.segment_id);
         }
         for item in scan.items {
             match item {
@@ -181,7 +181,7 @@ impl LogReplay {
 
     /// Records a segment that holds data but has no valid header. This is corruption, because a header is synced before
     /// the segment is used.
-    pub(crate) fn add_unreadable(&mut self, corruption: CorruptionDetails) {
+    pub(crate) fn record_unreadable_segment(&mut self, corruption: CorruptionDetails) {
         self.record_fault(InvalidBlock { corruption, is_proven_corrupt: true });
     }
 
@@ -189,7 +189,7 @@ impl LogReplay {
     /// to the visible log.
     pub(crate) fn mark_file_lost(&mut self) {
         self.has_gap = true;
-        self.file_lost = true;
+        self.is_segment_file_lost = true;
     }
 
     /// Checks that the log contains the entry `trimmed_to`, or starts directly after it. The caller's checkpoint ends
@@ -198,15 +198,19 @@ impl LogReplay {
     /// # Errors
     /// Returns [`OpenError::EndLost`] if the log ends before that entry, and [`OpenError::Corrupt`] if it holds a
     /// different entry at that index.
-    pub(crate) fn check_start(&self) -> Result<(), OpenError> {
-        let actual = self.position(self.trimmed_to.index)?;
+    pub(crate) fn check_log_start(&self) -> Result<(), OpenError> {
+        let actual = self.entry_id(self.trimmed_to.index)?;
         if actual == Some(self.trimmed_to) {
             return Ok(());
         }
-        let file = file_name(self.active.as_ref().map_or(1, |active| active.header.segment));
-        let found = actual.map_or_else(|| format!("a log that ends with {}", describe(self.last)), describe);
-        let corruption = CorruptionDetails { file, offset: 0, expected: describe(self.trimmed_to), found };
-        Err(if self.last.index < self.trimmed_to.index {
+        let file = file_name(self.active_segment.as_ref().map_or(1, |active| active.header.segment_id));
+        let found = actual.map_or_else(
+            || format!("a log that ends with {}", describe_entry_id(self.last_entry)),
+            describe_entry_id,
+        );
+        let corruption =
+            CorruptionDetails { file, offset: 0, expected: describe_entry_id(self.trimmed_to), found };
+        Err(if self.last_entry.index < self.trimmed_to.index {
             OpenError::EndLost(corruption)
         } else {
             corruption.into()
@@ -223,7 +227,7 @@ impl LogReplay {
             Some(pending) => Err(pending.fault.corruption.clone()),
             None => Ok(RecoveryPlan {
                 truncation_pending: first.is_some(),
-                segments_to_remove: self.dirty.clone(),
+                segments_to_remove: self.segments_without_valid_block.clone(),
             }),
         }
     }
@@ -245,11 +249,11 @@ impl LogReplay {
     }
 
     /// Returns the id of the entry at `index`, if it is visible.
-    pub(crate) fn position(&self, index: Index) -> Result<Option<EntryId>, ReadError> {
+    pub(crate) fn entry_id(&self, index: Index) -> Result<Option<EntryId>, ReadError> {
         match index {
-            _ if index == self.last.index => Ok(Some(self.last)),
-            _ if index == self.start.index => Ok(Some(self.start)),
-            _ if !(self.start.index..=self.last.index).contains(&index) => Ok(None),
+            _ if index == self.last_entry.index => Ok(Some(self.last_entry)),
+            _ if index == self.entry_before_first.index => Ok(Some(self.entry_before_first)),
+            _ if !(self.entry_before_first.index..=self.last_entry.index).contains(&index) => Ok(None),
             _ => Ok(Some(self.extents.read(index)?.1)),
         }
     }
@@ -262,8 +266,8 @@ impl LogReplay {
         block: &Block,
     ) -> Result<(), ReadError> {
         let before = block.header.predecessor();
-        let is_first = position == header.first_position();
-        if is_first && self.is_empty() && before.index < self.start.index {
+        let is_first = position == header.first_block_position();
+        if is_first && self.is_empty() && before.index < self.entry_before_first.index {
             self.reset_to(before);
             self.last_scanned = before;
         }
@@ -273,19 +277,19 @@ impl LogReplay {
         };
         if let Some((expected, found)) = mismatch {
             let corruption =
-                CorruptionDetails { file: file_name(header.segment), offset: position, expected, found };
+                CorruptionDetails { file: file_name(header.segment_id), offset: position, expected, found };
             self.record_fault(InvalidBlock { corruption, is_proven_corrupt: true });
         } else if block.header.kind == BlockKind::Truncation {
-            self.truncate(header.segment, block.header.predecessor());
+            self.truncate(header.segment_id, block.header.predecessor());
         }
-        self.faults.mark_proven();
-        if self.faults.pending.is_empty() && !self.file_lost {
+        self.faults.mark_proven_corrupt();
+        if self.faults.pending.is_empty() && !self.is_segment_file_lost {
             self.append_visible(handle, header, position, block);
         }
-        if block.last.term >= self.highest_term_entry.term {
-            self.highest_term_entry = block.last;
+        if block.last_entry.term >= self.highest_term_entry.term {
+            self.highest_term_entry = block.last_entry;
         }
-        self.last_scanned = block.last;
+        self.last_scanned = block.last_entry;
         self.has_gap = false;
         Ok(())
     }
@@ -293,20 +297,23 @@ impl LogReplay {
     /// Checks whether `first` can be the first block of the next segment. Returns `(expected, found)` if it cannot.
     fn check_first_block(&self, first: &Block) -> Result<Option<(String, String)>, ReadError> {
         let before = first.header.predecessor();
-        let nothing_pending = self.faults.pending.is_empty() && !self.file_lost;
+        let nothing_pending = self.faults.pending.is_empty() && !self.is_segment_file_lost;
         let fits = match first.header.kind {
             BlockKind::Follows => false,
-            BlockKind::First => self.is_empty() && before == self.start,
+            BlockKind::First => self.is_empty() && before == self.entry_before_first,
             BlockKind::Roll => {
-                (!self.is_empty() || self.start.index > 0) && (self.has_gap || before == self.last_scanned)
+                (!self.is_empty() || self.entry_before_first.index > 0)
+                    && (self.has_gap || before == self.last_scanned)
             }
             // The truncation hides all entries seen so far. Its predecessor is in a trimmed segment.
-            BlockKind::Truncation if before.index < self.start.index => before.index >= self.commit,
+            BlockKind::Truncation if before.index < self.entry_before_first.index => {
+                before.index >= self.commit_index
+            }
             // Entries after a fault cannot be looked up, so the truncation cannot be verified. The fault stays recorded
             // in any case.
-            BlockKind::Truncation if before.index > self.last.index => !nothing_pending,
+            BlockKind::Truncation if before.index > self.last_entry.index => !nothing_pending,
             BlockKind::Truncation => {
-                before.index >= self.commit && self.position(before.index)? == Some(before)
+                before.index >= self.commit_index && self.entry_id(before.index)? == Some(before)
             }
         };
         if fits {
@@ -314,10 +321,10 @@ impl LogReplay {
         }
         let expected = format!(
             "a segment that rolls from {} or truncates above index {}",
-            describe(self.last_scanned),
-            self.commit
+            describe_entry_id(self.last_scanned),
+            self.commit_index
         );
-        Ok(Some((expected, format!("{:?} after {}", first.header.kind, describe(before)))))
+        Ok(Some((expected, format!("{:?} after {}", first.header.kind, describe_entry_id(before)))))
     }
 
     /// Checks whether `block` follows the previous block of its segment. Returns `(expected, found)` if it does not.
@@ -326,32 +333,32 @@ impl LogReplay {
         if block.header.kind == BlockKind::Follows && (self.has_gap || before == self.last_scanned) {
             return None;
         }
-        let expected = format!("a block that follows {}", describe(self.last_scanned));
-        Some((expected, format!("one that follows {}", describe(before))))
+        let expected = format!("a block that follows {}", describe_entry_id(self.last_scanned));
+        Some((expected, format!("one that follows {}", describe_entry_id(before))))
     }
 
     /// Returns whether the replay has seen no block yet, valid or not.
     fn is_empty(&self) -> bool {
-        self.active.is_none() && self.faults.pending.is_empty() && !self.file_lost
+        self.active_segment.is_none() && self.faults.pending.is_empty() && !self.is_segment_file_lost
     }
 
     /// Resets the log to an empty one that starts after the entry `start`.
     fn reset_to(&mut self, start: EntryId) {
-        (self.start, self.last) = (start, start);
+        (self.entry_before_first, self.last_entry) = (start, start);
         self.terms = TermMap::new(start);
         self.extents = SegmentExtents::new(start.index);
     }
 
     /// Applies a truncation that hides all entries after `last`.
-    fn truncate(&mut self, segment: u64, last: EntryId) {
+    fn truncate(&mut self, segment_id: u64, last: EntryId) {
         self.faults.discard_after(last.index);
-        self.truncations.push(Truncation { segment, last: last.index });
-        if last.index < self.start.index {
+        self.truncations.push(Truncation { segment_id, last_kept_index: last.index });
+        if last.index < self.entry_before_first.index {
             self.reset_to(last);
-        } else if last.index < self.last.index {
+        } else if last.index < self.last_entry.index {
             self.extents.truncate(last);
             self.terms.truncate(last.index + 1);
-            self.last = last;
+            self.last_entry = last;
         }
     }
 
@@ -362,30 +369,31 @@ impl LogReplay {
         position: u64,
         block: &Block,
     ) {
-        let first = block.header.first_index;
+        let first_index = block.header.first_index;
         for &(index, term) in &block.term_starts {
             self.terms.push(index, term);
         }
-        if block.header.entries > 0 {
-            self.extents.push(BlockLocation {
+        if block.header.entry_count > 0 {
+            self.extents.push_block(BlockLocation {
                 handle: Arc::clone(handle),
-                segment: header.segment,
+                segment_id: header.segment_id,
                 alignment: header.alignment,
                 position,
-                first,
-                last: block.last,
+                first_index,
+                last_entry: block.last_entry,
             });
         }
-        self.last = block.last;
-        self.commit = self.commit.max(block.header.commit);
-        self.is_last_block_unproven = block.header.entries > 0;
-        let end = block::align_up(position + block.header.bytes(), header.alignment);
-        self.active = Some(ActiveSegment { handle: Arc::clone(handle), header: *header, position: end });
+        self.last_entry = block.last_entry;
+        self.commit_index = self.commit_index.max(block.header.commit_index);
+        self.is_last_block_unproven = block.header.entry_count > 0;
+        let end = block::align_up(position + block.header.unpadded_bytes(), header.alignment);
+        self.active_segment =
+            Some(ActiveSegment { handle: Arc::clone(handle), header: *header, write_position: end });
     }
 
     fn record_fault(&mut self, fault: InvalidBlock) {
         if fault.is_proven_corrupt {
-            self.faults.mark_proven();
+            self.faults.mark_proven_corrupt();
         }
         // The first index of a trimmed log's first segment is unknown, so use the lowest possible one.
         let expected_index = if self.is_empty() { 1 } else { self.last_scanned.index + 1 };
@@ -409,7 +417,7 @@ impl UnresolvedFaults {
     }
 
     /// Marks all pending faults as corruption, because a later valid block proves that their bytes were durable.
-    fn mark_proven(&mut self) {
+    fn mark_proven_corrupt(&mut self) {
         self.pending.iter_mut().for_each(|pending| pending.fault.is_proven_corrupt = true);
     }
 
@@ -422,7 +430,7 @@ impl UnresolvedFaults {
     }
 }
 
-fn describe(position: EntryId) -> String {
-    let EntryId { index, term, chain } = position;
-    format!("entry {index} (term {term}, chain {chain:#010x})")
+fn describe_entry_id(position: EntryId) -> String {
+    let EntryId { index, term, chained_crc } = position;
+    format!("entry {index} (term {term}, chain {chained_crc:#010x})")
 }

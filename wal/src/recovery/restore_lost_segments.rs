@@ -7,14 +7,14 @@ use crate::{
     SyncError, Term, Vote,
     error::{OpenError, io_error},
     log_start,
-    recovery::{LogEndCheck, recover, segment_scan::segments_of},
+    recovery::{LogEndCheck, recover, segment_scan::segment_names_and_ids},
 };
 
 /// A log that has lost its newest part, opened so that it can be restored.
 ///
 /// [`LogRestorer::append`] appends entries from other brokers. That can take a long time and can be interrupted, and a
 /// partly restored log must not look complete. The caller therefore first calls
-/// [`mark_end_lost`](crate::mark_end_lost), which replaces the vote with a marker. Recovery rejects the log until
+/// [`mark_log_end_lost`](crate::mark_end_lost), which replaces the vote with a marker. Recovery rejects the log until
 /// [`LogRestorer::finish`] replaces that marker.
 #[derive(Debug)]
 pub struct LogRestorer {
@@ -32,7 +32,7 @@ impl LogRestorer {
         identity: &BrokerIdentity,
         settings: LogSettings,
     ) -> Result<Self, OpenError> {
-        Self::open_after(EntryId::start(&identity.cluster), disk, identity, settings)
+        Self::open_after(EntryId::before_first_entry(&identity.cluster), disk, identity, settings)
     }
 
     /// Like [`Self::open`], but a log without entries starts after the entry `start`.
@@ -58,7 +58,7 @@ impl LogRestorer {
     pub fn delete_segments_from(disk: &dyn Disk, file: &str) -> Result<(), SyncError> {
         let names = disk.list().map_err(|source| SyncError::new("list", "the data directory", source))?;
         let later: Vec<&str> =
-            segments_of(&names).map(|(name, _)| name).filter(|name| *name >= file).collect();
+            segment_names_and_ids(&names).map(|(name, _)| name).filter(|name| *name >= file).collect();
         // Delete the newest first, so that a crash leaves no gap.
         for name in later.into_iter().rev() {
             disk.remove(name).map_err(|source| SyncError::new("remove", name, source))?;
@@ -68,23 +68,23 @@ impl LogRestorer {
 
     /// Returns the id of the last remaining entry.
     #[must_use]
-    pub fn last(&self) -> EntryId {
-        self.log.last()
+    pub fn last_entry_id(&self) -> EntryId {
+        self.log.last_entry_id()
     }
 
     /// Returns the highest term of all remaining entries, including truncated ones.
     #[must_use]
-    pub fn latest_term(&self) -> Term {
-        self.log.latest_term()
+    pub fn highest_durable_term(&self) -> Term {
+        self.log.highest_durable_term()
     }
 
     /// Returns the id of the last entry that is known to be committed. That entry is the same on every broker.
     ///
     /// # Errors
     /// Returns [`ReadError`] if the entry is corrupt or cannot be read.
-    pub fn committed(&self) -> Result<EntryId, ReadError> {
+    pub fn last_committed_entry(&self) -> Result<EntryId, ReadError> {
         let first = self.log.first_index() - 1;
-        let committed = self.log.position(self.log.commit().max(first))?;
+        let committed = self.log.entry_id(self.log.commit_index().max(first))?;
         Ok(committed.expect("a log holds its committed entry, or starts right after it"))
     }
 
@@ -100,16 +100,16 @@ impl LogRestorer {
         let mut last = before;
         let mut new = entries.into_iter().peekable();
         while let Some(entry) = new.peek() {
-            let next = last.advance(entry);
-            if self.log.position(next.index).map_err(|error| failed("read", error))? != Some(next) {
+            let next = last.successor(entry);
+            if self.log.entry_id(next.index).map_err(|error| to_sync_error("read", error))? != Some(next) {
                 break;
             }
             last = next;
             new.next();
         }
         let new: Vec<Entry> = new.collect();
-        last = new.iter().fold(last, EntryId::advance);
-        self.log.append(new).map_err(|error| failed("read", error))?;
+        last = new.iter().fold(last, EntryId::successor);
+        self.log.append(new).map_err(|error| to_sync_error("read", error))?;
         self.flush()?;
         Ok(last)
     }
@@ -131,18 +131,23 @@ impl LogRestorer {
         self.flush()?;
         let disk = self.log.disk();
         // The segment tables in the checkpoints describe the lost segments, not the new ones, so drop them.
-        for index in Checkpoint::list(&*disk).map_err(|error| failed("list", error))? {
+        for index in Checkpoint::list(&*disk).map_err(|error| to_sync_error("list", error))? {
             let Ok(Some(mut checkpoint)) = Checkpoint::load(&*disk, index) else { continue };
             let sections = checkpoint.sections.len();
             checkpoint.sections.retain(|section| section.id != SegmentTable::SECTION);
             if checkpoint.sections.len() < sections {
-                checkpoint.save(&*disk, &IoPriority::high()).map_err(|error| failed("write", error))?;
+                checkpoint
+                    .save(&*disk, &IoPriority::high())
+                    .map_err(|error| to_sync_error("write", error))?;
             }
         }
         vote.create(&*disk, identity.incarnation.expect("the log was opened with this incarnation"))
     }
 }
 
-fn failed(operation: &'static str, error: impl std::error::Error + Send + Sync + 'static) -> SyncError {
+fn to_sync_error(
+    operation: &'static str,
+    error: impl std::error::Error + Send + Sync + 'static,
+) -> SyncError {
     SyncError::new(operation, "the log", io::Error::other(error))
 }

@@ -30,13 +30,13 @@ pub(crate) struct SegmentScanner {
     /// Segments that hold only a header.
     pub(crate) blank_segments: Vec<SpareSegment>,
     /// A segment without a header, whose preallocation was interrupted by a crash.
-    unfinished: Option<u64>,
+    unfinished_segment_id: Option<u64>,
     /// The id that the first segment must have, or `None` if any id is allowed.
     required_first_id: Option<u64>,
     /// The highest segment id seen so far, plus one.
-    pub(crate) next_segment: u64,
+    pub(crate) next_segment_id: u64,
     /// The whole content of the last segment read.
-    bytes: Vec<u8>,
+    segment_buffer: Vec<u8>,
 }
 
 /// A segment that has been written to.
@@ -45,11 +45,11 @@ pub(crate) struct UsedSegment {
     pub(crate) handle: Arc<dyn FixedSizeFile>,
     pub(crate) header: SegmentHeader,
     /// The highest index in the segment, hidden or not. `None` if the segment has no valid block.
-    pub(crate) last: Option<Index>,
+    pub(crate) last_index: Option<Index>,
 }
 
 /// Returns the name and id of each segment among the sorted file names of a directory, in ascending order.
-pub(crate) fn segments_of(names: &[String]) -> impl Iterator<Item = (&str, u64)> {
+pub(crate) fn segment_names_and_ids(names: &[String]) -> impl Iterator<Item = (&str, u64)> {
     // Ids have a fixed number of digits in the names, so ascending names are ascending ids.
     names.iter().filter_map(|name| Some((name.as_str(), segment::parse_file_name(name)?)))
 }
@@ -62,10 +62,10 @@ impl SegmentScanner {
             owner,
             replay: LogReplay::new(trimmed_to),
             blank_segments: Vec::new(),
-            unfinished: None,
+            unfinished_segment_id: None,
             required_first_id: first,
-            next_segment: 1,
-            bytes: Vec::new(),
+            next_segment_id: 1,
+            segment_buffer: Vec::new(),
         }
     }
 
@@ -74,7 +74,7 @@ impl SegmentScanner {
     /// # Errors
     /// Returns a corruption if an earlier segment is missing.
     pub(crate) fn check_no_gap(&mut self, id: u64) -> Result<(), CorruptionDetails> {
-        let next = std::mem::replace(&mut self.next_segment, id.saturating_add(1));
+        let next = std::mem::replace(&mut self.next_segment_id, id.saturating_add(1));
         let expected_id = if next == 1 { self.required_first_id.unwrap_or(id) } else { next };
         if id == expected_id {
             return Ok(());
@@ -89,7 +89,7 @@ impl SegmentScanner {
     /// Returns a corruption if the header is missing. Segments are created sequentially, so only the last one may be
     /// unfinished.
     pub(crate) fn check_previous_finished(&mut self) -> Result<(), CorruptionDetails> {
-        let Some(unfinished) = self.unfinished.take() else { return Ok(()) };
+        let Some(unfinished) = self.unfinished_segment_id.take() else { return Ok(()) };
         let (expected, found) = ("a header, because a later segment exists".into(), "zeros".into());
         Err(CorruptionDetails { file: segment::file_name(unfinished), offset: 0, expected, found })
     }
@@ -99,25 +99,26 @@ impl SegmentScanner {
     /// # Errors
     /// Fails if the segment belongs to another broker, has a newer format or cannot be read. Its blocks are then not
     /// part of the log.
-    pub(crate) fn add(
+    pub(crate) fn scan_segment(
         &mut self,
         disk: &dyn Disk,
         name: &str,
         id: u64,
     ) -> Result<Option<UsedSegment>, OpenError> {
         let handle = disk.open(name).map_err(|source| io_error("open", name, source))?;
-        self.add_open(handle, id)
+        self.scan_open_segment(handle, id)
     }
 
-    /// Like [`Self::add`], for a file that is already open.
-    pub(crate) fn add_open(
+    /// Like [`Self::scan_segment`], for a file that is already open.
+    pub(crate) fn scan_open_segment(
         &mut self,
         handle: Arc<dyn FixedSizeFile>,
         id: u64,
     ) -> Result<Option<UsedSegment>, OpenError> {
         let name = handle.name();
-        segment::read_whole(&*handle, &mut self.bytes).map_err(|source| io_error("read", name, source))?;
-        let header = match SegmentHeader::read(&self.bytes, id, handle.bytes()) {
+        segment::read_whole_file(&*handle, &mut self.segment_buffer)
+            .map_err(|source| io_error("read", name, source))?;
+        let header = match SegmentHeader::read(&self.segment_buffer, id, handle.bytes()) {
             DecodedHeader::NewerFormat(found) => {
                 return Err(OpenError::WrongFormat { file: name.into(), found, supported: segment::FORMAT });
             }
@@ -129,13 +130,15 @@ impl SegmentScanner {
             }
             DecodedHeader::Valid(header) => header,
             DecodedHeader::Invalid(_)
-                if segment::is_zero(&self.bytes[self.bytes.len().min(segment::HEADER_BYTES)..]) =>
+                if segment::is_zero(
+                    &self.segment_buffer[self.segment_buffer.len().min(segment::HEADER_BYTES)..],
+                ) =>
             {
-                self.unfinished = Some(id);
+                self.unfinished_segment_id = Some(id);
                 return Ok(None);
             }
             DecodedHeader::Invalid(FormatMismatch { expected, found }) => {
-                self.replay.add_unreadable(CorruptionDetails {
+                self.replay.record_unreadable_segment(CorruptionDetails {
                     file: name.into(),
                     offset: 0,
                     expected,
@@ -144,14 +147,14 @@ impl SegmentScanner {
                 return Ok(None);
             }
         };
-        let scan = segment::scan(&header, &self.bytes);
+        let scan = segment::scan(&header, &self.segment_buffer);
         if scan.is_blank() {
             self.blank_segments.push(SpareSegment { handle, header });
             return Ok(None);
         }
-        let last = scan.last_index();
-        self.replay.add(&handle, &header, scan)?;
-        Ok(Some(UsedSegment { handle, header, last }))
+        let last_index = scan.last_index();
+        self.replay.replay_segment(&handle, &header, scan)?;
+        Ok(Some(UsedSegment { handle, header, last_index }))
     }
 
     /// Checks that no segment up to `in_use`, the newest segment that was written to, has been zeroed.
@@ -159,7 +162,9 @@ impl SegmentScanner {
     /// # Errors
     /// Returns [`OpenError::EndLost`] if such a segment now holds only zeros.
     pub(crate) fn check_not_zeroed(&self, in_use: u64) -> Result<(), OpenError> {
-        let Some(zeroed) = self.unfinished.filter(|unfinished| *unfinished <= in_use) else { return Ok(()) };
+        let Some(zeroed) = self.unfinished_segment_id.filter(|unfinished| *unfinished <= in_use) else {
+            return Ok(());
+        };
         let (expected, found) = ("a segment that was in use".into(), "zeros".into());
         Err(OpenError::EndLost(CorruptionDetails {
             file: segment::file_name(zeroed),
@@ -170,28 +175,30 @@ impl SegmentScanner {
     }
 
     /// Returns whether the last segment has no header.
-    pub(crate) fn has_unfinished(&self) -> bool {
-        self.unfinished.is_some()
+    pub(crate) fn has_unfinished_segment(&self) -> bool {
+        self.unfinished_segment_id.is_some()
     }
 
     /// Returns the lowest segment above the active one that recovery cannot use, because it is torn or unfinished, or
     /// its size or alignment differs from the current settings.
-    pub(crate) fn first_leftover(&self, torn: &[u64], settings: &LogSettings) -> Option<u64> {
-        let in_use = self.replay.active.as_ref().map_or(0, |active| active.header.segment);
+    pub(crate) fn first_unusable_segment(&self, torn: &[u64], settings: &LogSettings) -> Option<u64> {
+        let in_use = self.replay.active_segment.as_ref().map_or(0, |active| active.header.segment_id);
         let other = |header: &SegmentHeader| {
-            header.bytes != settings.segment_bytes || header.alignment != settings.alignment
+            header.file_bytes != settings.segment_bytes || header.alignment != settings.alignment
         };
         let mismatched = self.blank_segments.iter().map(|spare| &spare.header).filter(|header| other(header));
-        let leftovers =
-            mismatched.map(|header| header.segment).chain(torn.iter().copied()).chain(self.unfinished);
+        let leftovers = mismatched
+            .map(|header| header.segment_id)
+            .chain(torn.iter().copied())
+            .chain(self.unfinished_segment_id);
         leftovers.filter(|segment| *segment > in_use).min()
     }
 
     /// Returns the blank segments between the active one and `end`, which can serve as spare segments.
     pub(crate) fn spares(&self, end: u64) -> VecDeque<SpareSegment> {
-        let in_use = self.replay.active.as_ref().map_or(0, |active| active.header.segment);
+        let in_use = self.replay.active_segment.as_ref().map_or(0, |active| active.header.segment_id);
         let usable =
-            self.blank_segments.iter().filter(|spare| (in_use + 1..end).contains(&spare.header.segment));
+            self.blank_segments.iter().filter(|spare| (in_use + 1..end).contains(&spare.header.segment_id));
         usable.map(|spare| SpareSegment { handle: Arc::clone(&spare.handle), header: spare.header }).collect()
     }
 }

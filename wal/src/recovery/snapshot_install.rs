@@ -31,7 +31,7 @@ use crate::{
         segment::parse_file_name,
         vote_file,
     },
-    mark_end_lost,
+    mark_log_end_lost,
 };
 
 const PREFIX: &str = "incoming-";
@@ -44,7 +44,7 @@ const RENAME: &[u8] = b"rename";
 
 /// Returns the staging area for the files of an incoming snapshot.
 #[must_use]
-pub fn incoming(disk: &Arc<dyn Disk>) -> Arc<dyn Disk> {
+pub fn staging_area(disk: &Arc<dyn Disk>) -> Arc<dyn Disk> {
     Arc::new(VirtualSubdirectory::new(Arc::clone(disk), PREFIX))
 }
 
@@ -58,8 +58,8 @@ pub fn discard_log(disk: &dyn Disk, end: LogEnd) -> Result<(), SyncError> {
     let marker = MultiSectionFile { sections: vec![FileSection::new(DISCARDED_SECTION, content)] };
     let saved = marker.save(disk, DISCARDED, &IoPriority::high());
     saved.map_err(|error| SyncError::new("write", DISCARDED, io::Error::other(error)))?;
-    for name in list(disk)?.iter().rev().filter(|name| parse_file_name(name).is_some()) {
-        remove(disk, name)?;
+    for name in list_files(disk)?.iter().rev().filter(|name| parse_file_name(name).is_some()) {
+        remove_file(disk, name)?;
     }
     inject_bug!(DiscardedLogForgotten, remove_log(disk)?);
     Ok(())
@@ -70,7 +70,7 @@ pub fn discard_log(disk: &dyn Disk, end: LogEnd) -> Result<(), SyncError> {
 /// # Errors
 /// Returns [`SyncError`] if the directory cannot be listed.
 pub fn is_log_discarded(disk: &dyn Disk) -> Result<bool, SyncError> {
-    Ok(list(disk)?.iter().any(|name| name == DISCARDED))
+    Ok(list_files(disk)?.iter().any(|name| name == DISCARDED))
 }
 
 /// Returns where the discarded log ended, or `None` if the log is not discarded. If the marker is corrupt, this
@@ -89,9 +89,9 @@ pub fn discarded_log_end(disk: &dyn Disk) -> Result<Option<LogEnd>, SyncError> {
     };
     match content.filter(|content| content.len() == 2 * size_of::<u64>()) {
         Some(content) => {
-            Ok(Some(LogEnd { index: u64_at(&content, 0), term: u64_at(&content, 8), commit: 0 }))
+            Ok(Some(LogEnd { index: u64_at(&content, 0), term: u64_at(&content, 8), commit_index: 0 }))
         }
-        None => mark_end_lost(disk).map(|()| Some(LogEnd::default())),
+        None => mark_log_end_lost(disk).map(|()| Some(LogEnd::default())),
     }
 }
 
@@ -99,11 +99,11 @@ pub fn discarded_log_end(disk: &dyn Disk) -> Result<Option<LogEnd>, SyncError> {
 ///
 /// # Errors
 /// Returns [`SyncError`] if the directory cannot be listed or a file cannot be deleted.
-pub fn discard(disk: &Arc<dyn Disk>) -> Result<(), SyncError> {
-    let incoming = incoming(disk);
+pub fn discard_staged_files(disk: &Arc<dyn Disk>) -> Result<(), SyncError> {
+    let incoming = staging_area(disk);
     // Delete the highest id first, so that a crash leaves no gap.
-    for name in list(&*incoming)?.iter().rev() {
-        remove(&*incoming, name)?;
+    for name in list_files(&*incoming)?.iter().rev() {
+        remove_file(&*incoming, name)?;
     }
     Ok(())
 }
@@ -137,16 +137,16 @@ pub fn finish(disk: &Arc<dyn Disk>) -> Result<bool, SyncError> {
         remove_log(&**disk)?;
         write_marker(&**disk, RENAME)?;
     }
-    let incoming = incoming(disk);
-    for name in list(&*incoming)? {
+    let incoming = staging_area(disk);
+    for name in list_files(&*incoming)? {
         if name == vote_file::NAME {
-            remove(&*incoming, &name)?;
+            remove_file(&*incoming, &name)?;
         } else {
             let from = format!("{PREFIX}{name}");
             disk.rename(&from, &name).map_err(|source| SyncError::new("rename", &from, source))?;
         }
     }
-    remove(&**disk, MARKER)?;
+    remove_file(&**disk, MARKER)?;
     Ok(true)
 }
 
@@ -154,10 +154,10 @@ pub fn finish(disk: &Arc<dyn Disk>) -> Result<bool, SyncError> {
 fn remove_log(disk: &dyn Disk) -> Result<(), SyncError> {
     vote_file::clear_newest_segment(disk)
         .map_err(|source| SyncError::new("write", vote_file::NAME, source))?;
-    for name in list(disk)?.iter().rev() {
-        let is_checkpoint = checkpoint::file_index(name).is_some_and(|index| index > 0);
+    for name in list_files(disk)?.iter().rev() {
+        let is_checkpoint = checkpoint::parse_file_name(name).is_some_and(|index| index > 0);
         if is_checkpoint || parse_file_name(name).is_some() || name == DISCARDED {
-            remove(disk, name)?;
+            remove_file(disk, name)?;
         }
     }
     Ok(())
@@ -167,10 +167,10 @@ fn write_marker(disk: &dyn Disk, step: &[u8]) -> Result<(), SyncError> {
     disk.replace(MARKER, step).map_err(|source| SyncError::new("write", MARKER, source))
 }
 
-fn list(disk: &dyn Disk) -> Result<Vec<String>, SyncError> {
+fn list_files(disk: &dyn Disk) -> Result<Vec<String>, SyncError> {
     disk.list().map_err(|source| SyncError::new("list", "the data directory", source))
 }
 
-fn remove(disk: &dyn Disk, name: &str) -> Result<(), SyncError> {
+fn remove_file(disk: &dyn Disk, name: &str) -> Result<(), SyncError> {
     disk.remove(name).map_err(|source| SyncError::new("remove", name, source))
 }

@@ -17,7 +17,7 @@ pub(crate) fn identity() -> BrokerIdentity {
 
 /// Returns settings with segments so small that a few entries fill one.
 pub(crate) fn small_settings() -> LogSettings {
-    LogSettings { segment_bytes: 4096, block_bytes_max: 1500, alignment: 512, spares: 2 }
+    LogSettings { segment_bytes: 4096, block_bytes_max: 1500, alignment: 512, spare_segments: 2 }
 }
 
 pub(crate) fn entry(index: Index, term: Term, data: impl Into<Bytes>) -> Entry {
@@ -25,12 +25,12 @@ pub(crate) fn entry(index: Index, term: Term, data: impl Into<Bytes>) -> Entry {
 }
 
 /// Computes the position and chained checksum of each entry, independently of the log.
-pub(crate) fn positions(entries: &[Entry]) -> Vec<EntryId> {
-    let mut last = EntryId::start(&CLUSTER);
+pub(crate) fn entry_ids(entries: &[Entry]) -> Vec<EntryId> {
+    let mut last = EntryId::before_first_entry(&CLUSTER);
     entries
         .iter()
         .map(|entry| {
-            last = last.advance(entry);
+            last = last.successor(entry);
             last
         })
         .collect()
@@ -51,14 +51,14 @@ pub(crate) struct Harness {
     pub(crate) disk: MemoryDisk,
     pub(crate) settings: LogSettings,
     pub(crate) log: Log,
-    pub(crate) commit: Index,
+    pub(crate) commit_index: Index,
 }
 
 impl Harness {
     /// Rewrites a segment's header with a newer format version and a matching checksum.
     pub(crate) fn set_segment_format(&self, name: &str, format: u8) {
         self.disk.overwrite(name, 4, &[format]);
-        let header = self.disk.image(name).unwrap();
+        let header = self.disk.file_content(name).unwrap();
         self.disk.overwrite(name, 64, &crc32fast::hash(&header[..64]).to_le_bytes());
     }
 
@@ -74,20 +74,20 @@ impl Harness {
     /// Wraps a recovered log with small segments.
     pub(crate) fn from_recovered(
         disk: MemoryDisk,
-        RecoveredLog { log, vote: _, commit }: RecoveredLog,
+        RecoveredLog { log, vote: _, commit_index }: RecoveredLog,
     ) -> Self {
-        Self { disk, settings: small_settings(), log, commit }
+        Self { disk, settings: small_settings(), log, commit_index }
     }
 
     /// Simulates a process kill, and reopens the log.
     pub(crate) fn restart(self) -> Result<Self, OpenError> {
-        self.disk.kill();
+        self.disk.simulate_process_kill();
         Self::open(self.disk, self.settings)
     }
 
     /// Simulates a process kill, and returns the error from reopening the log. Panics if the log opens.
     pub(crate) fn restart_err(self) -> OpenError {
-        self.disk.kill();
+        self.disk.simulate_process_kill();
         match Self::open(self.disk, self.settings) {
             Ok(_) => panic!("this log must not open"),
             Err(error) => error,
@@ -119,8 +119,8 @@ impl Harness {
         Ok(())
     }
 
-    /// Like [`Self::put`], but without preallocating spare segments.
-    pub(crate) fn put_without_spares(&mut self, term: Term, data: impl Into<Bytes>) {
+    /// Like [`Self::append_synced`], but without preallocating spare segments.
+    pub(crate) fn append_synced_without_spares(&mut self, term: Term, data: impl Into<Bytes>) {
         self.advance_term(term);
         self.log.append(vec![entry(self.log.last_index() + 1, term, data)]).unwrap();
         while let Some(task) = self.log.poll_write() {
@@ -129,7 +129,7 @@ impl Harness {
     }
 
     /// Appends one entry in its own block, and syncs it.
-    pub(crate) fn put(&mut self, term: Term, data: impl Into<Bytes>) -> Index {
+    pub(crate) fn append_synced(&mut self, term: Term, data: impl Into<Bytes>) -> Index {
         let index = self.log.last_index() + 1;
         self.advance_term(term);
         self.log.append(vec![entry(index, term, data)]).unwrap();
@@ -137,28 +137,28 @@ impl Harness {
         index
     }
 
-    pub(crate) fn sync_marker(&mut self) {
+    pub(crate) fn write_sync_marker(&mut self) {
         self.log.request_sync_marker();
         self.flush().unwrap();
     }
 
     /// Writes the next task without syncing it, and returns the task.
-    pub(crate) fn write_only(&mut self) -> WriteTask {
+    pub(crate) fn write_without_sync(&mut self) -> WriteTask {
         let task = self.log.poll_write().unwrap();
         task.write().unwrap();
         task
     }
 
-    pub(crate) fn segments(&self) -> Vec<String> {
+    pub(crate) fn segment_names(&self) -> Vec<String> {
         self.disk.list().unwrap().into_iter().filter(|name| name.starts_with("segment-")).collect()
     }
 
-    pub(crate) fn image(&self, name: &str) -> Vec<u8> {
-        self.disk.image(name).unwrap()
+    pub(crate) fn file_content(&self, name: &str) -> Vec<u8> {
+        self.disk.file_content(name).unwrap()
     }
 }
 
 /// The name of the segment file with this id.
-pub(crate) fn segment(id: u64) -> String {
+pub(crate) fn segment_file_name(id: u64) -> String {
     format!("segment-{id:020}")
 }

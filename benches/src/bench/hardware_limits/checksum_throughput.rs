@@ -16,7 +16,7 @@ const RECORDS: usize = 1000;
 const RECORD_BYTES: usize = 256;
 
 /// Returns the throughput in bytes per second of `work`, which processes `bytes` bytes per call.
-fn rate(bytes: usize, mut work: impl FnMut()) -> f64 {
+fn measure_bytes_per_s(bytes: usize, mut work: impl FnMut()) -> f64 {
     let (start, mut done) = (Instant::now(), 0);
     while start.elapsed() < MEASURE_DURATION {
         work();
@@ -26,9 +26,9 @@ fn rate(bytes: usize, mut work: impl FnMut()) -> f64 {
 }
 
 /// Measures CRC-32 throughput.
-pub(super) fn crc() -> f64 {
+pub(super) fn measure_crc_throughput() -> f64 {
     let bytes = vec![7; BYTES];
-    rate(BYTES, || _ = black_box(crc32fast::hash(black_box(&bytes))))
+    measure_bytes_per_s(BYTES, || _ = black_box(crc32fast::hash(black_box(&bytes))))
 }
 
 fn build_batch(value: &[u8]) -> BatchBuilder {
@@ -44,13 +44,13 @@ fn seal_batch(builder: BatchBuilder) {
 }
 
 /// Measures the throughput of copying, hashing and checksumming a prebuilt batch.
-pub(super) fn seal() -> f64 {
+pub(super) fn measure_seal_throughput() -> f64 {
     let builder = build_batch(&[7; RECORD_BYTES]);
-    rate(RECORDS * RECORD_BYTES, || seal_batch(black_box(&builder).clone()))
+    measure_bytes_per_s(RECORDS * RECORD_BYTES, || seal_batch(black_box(&builder).clone()))
 }
 
 /// Measures the throughput of building and sealing a batch record by record.
-pub(super) fn push() -> f64 {
+pub(super) fn measure_push_throughput() -> f64 {
     let value = [7; RECORD_BYTES];
-    rate(RECORDS * RECORD_BYTES, || seal_batch(build_batch(black_box(&value))))
+    measure_bytes_per_s(RECORDS * RECORD_BYTES, || seal_batch(build_batch(black_box(&value))))
 }

@@ -11,9 +11,9 @@ use std::{
 
 use hdrhistogram::Histogram;
 use rustix::fs::{OFlags, fcntl_setfl as set_flags};
-use sequor_cli_common::exit_codes::{CliError, cannot};
+use sequor_cli_common::exit_codes::{CliError, cannot_error};
 
-use super::super::latency_recorder::{histogram, micros};
+use super::super::latency_recorder::{micros, new_latency_histogram};
 
 /// Duration of each measurement.
 const MEASURE_DURATION: Duration = Duration::from_millis(500);
@@ -30,28 +30,28 @@ const WRITE_BYTES_MAX: usize = 1 << 30;
 
 /// Adds the name of a file operation and its directory to an error.
 fn with_context<T>(dir: &Path, what: &'static str, result: io::Result<T>) -> Result<T, CliError> {
-    result.map_err(|error| cannot(format_args!("{what} a file in {}", dir.display()))(error))
+    result.map_err(|error| cannot_error(format_args!("{what} a file in {}", dir.display()))(error))
 }
 
 /// Measures the latency of a small write and its sync with `writers` concurrent writers, each on its own file.
-pub(super) fn fdatasync(dir: &Path, writers: usize) -> Result<Histogram<u64>, CliError> {
+pub(super) fn measure_fdatasync_latency(dir: &Path, writers: usize) -> Result<Histogram<u64>, CliError> {
     let all = thread::scope(|scope| {
-        let writers: Vec<_> = (0..writers).map(|_| scope.spawn(|| sync_loop(dir))).collect();
+        let writers: Vec<_> = (0..writers).map(|_| scope.spawn(|| time_synced_writes(dir))).collect();
         writers
             .into_iter()
             .map(|writer| writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
             .collect::<Result<Vec<_>, _>>()
     })?;
-    let mut merged = histogram();
+    let mut merged = new_latency_histogram();
     for took in all.into_iter().flatten() {
         merged.saturating_record(micros(took));
     }
     Ok(merged)
 }
 
-fn sync_loop(dir: &Path) -> Result<Vec<Duration>, CliError> {
+fn time_synced_writes(dir: &Path) -> Result<Vec<Duration>, CliError> {
     let mut file = with_context(dir, "create", tempfile::tempfile_in(dir))?;
-    with_context(dir, "fill", fill(&mut file, FILE_BYTES))?;
+    with_context(dir, "fill", fill_file(&mut file, FILE_BYTES))?;
     let block = [7; BLOCK_BYTES];
     let (start, mut took) = (Instant::now(), Vec::new());
     let mut at = 0;
@@ -65,7 +65,7 @@ fn sync_loop(dir: &Path) -> Result<Vec<Duration>, CliError> {
     Ok(took)
 }
 
-fn fill(file: &mut File, bytes: usize) -> io::Result<()> {
+fn fill_file(file: &mut File, bytes: usize) -> io::Result<()> {
     let zeros = vec![0; CHUNK_BYTES];
     (0..bytes / CHUNK_BYTES).try_for_each(|_| file.write_all(&zeros))?;
     file.sync_all()
@@ -73,13 +73,14 @@ fn fill(file: &mut File, bytes: usize) -> io::Result<()> {
 
 /// Measures sequential write throughput in bytes per second, including a final sync. Returns the better of direct I/O,
 /// which avoids the cost of the page cache, and buffered I/O, which can keep more writes in flight.
-pub(super) fn write(dir: &Path) -> Result<f64, CliError> {
-    let buffered = write_with_flags(dir, OFlags::empty())?.expect("every file system supports buffered I/O");
-    Ok(write_with_flags(dir, OFlags::DIRECT)?.map_or(buffered, |direct| direct.max(buffered)))
+pub(super) fn measure_write_throughput(dir: &Path) -> Result<f64, CliError> {
+    let buffered = measure_throughput_with_flags(dir, OFlags::empty())?
+        .expect("every file system supports buffered I/O");
+    Ok(measure_throughput_with_flags(dir, OFlags::DIRECT)?.map_or(buffered, |direct| direct.max(buffered)))
 }
 
 /// Measures write throughput with the given open flags. Returns `None` if the file system does not support them.
-fn write_with_flags(dir: &Path, flags: OFlags) -> Result<Option<f64>, CliError> {
+fn measure_throughput_with_flags(dir: &Path, flags: OFlags) -> Result<Option<f64>, CliError> {
     let file = with_context(dir, "create", tempfile::tempfile_in(dir))?;
     if set_flags(&file, flags).is_err() {
         return Ok(None);

@@ -60,9 +60,10 @@ impl HardwareLimits {
     /// # Errors
     /// Fails if a file or socket operation fails.
     pub(super) fn measure(dir: &Path) -> Result<Self, CliError> {
-        let (one, three) = (disk::fdatasync(dir, 1)?, disk::fdatasync(dir, 3)?);
-        let write_bytes_per_s = disk::write(dir)?;
-        let (ping_pong, quic_bulk_bytes_per_s) = quic::measure()?;
+        let (one, three) =
+            (disk::measure_fdatasync_latency(dir, 1)?, disk::measure_fdatasync_latency(dir, 3)?);
+        let write_bytes_per_s = disk::measure_write_throughput(dir)?;
+        let (ping_pong, quic_bulk_bytes_per_s) = quic::measure_latency_and_throughput()?;
         Ok(Self {
             fdatasync_p50_us: one.value_at_quantile(0.5),
             fdatasync_p99_us: one.value_at_quantile(0.99),
@@ -72,15 +73,15 @@ impl HardwareLimits {
             quic_ping_pong_p50_us: ping_pong.value_at_quantile(0.5),
             quic_ping_pong_p99_us: ping_pong.value_at_quantile(0.99),
             quic_bulk_bytes_per_s,
-            crc_bytes_per_s: checksum_throughput::crc(),
-            seal_bytes_per_s: checksum_throughput::seal(),
-            push_bytes_per_s: checksum_throughput::push(),
+            crc_bytes_per_s: checksum_throughput::measure_crc_throughput(),
+            seal_bytes_per_s: checksum_throughput::measure_seal_throughput(),
+            push_bytes_per_s: checksum_throughput::measure_push_throughput(),
         })
     }
 
     /// Returns the upper bound in records per second for a client that waits for each record before it sends the next.
     /// Returns `None` for an existing cluster, to which this host's limits do not apply.
-    pub(super) fn sequential_bound(&self, outcome: &AppendBenchResult) -> Option<f64> {
+    pub(super) fn sequential_records_per_s_max(&self, outcome: &AppendBenchResult) -> Option<f64> {
         let to_leader = outcome.client_rtt_us? + self.quic_ping_pong_p50_us;
         let to_followers = if outcome.brokers > 1 { outcome.rtt_us? + self.quic_ping_pong_p50_us } else { 0 };
         // Use the faster of the two measurements, so that other disk activity does not lower the bound.
@@ -89,12 +90,12 @@ impl HardwareLimits {
     }
 
     /// Returns the upper bound in records per second that the brokers' shared disk allows for records of `size` bytes.
-    pub(super) fn disk_bound(&self, brokers: u64, size: u64) -> f64 {
+    pub(super) fn disk_records_per_s_max(&self, brokers: u64, size: u64) -> f64 {
         self.write_bytes_per_s / (brokers * size.max(1)) as f64
     }
 
     /// Returns a label and a formatted value for each limit.
-    pub(super) fn rows(&self) -> Vec<(&'static str, String)> {
+    pub(super) fn table_rows(&self) -> Vec<(&'static str, String)> {
         let pair = |p50, p99| format!("p50 {}, p99 {}", format_micros(p50), format_micros(p99));
         let rate = |bytes_per_s: f64| format!("{} MB/s", format_number(bytes_per_s / 1e6));
         vec![
@@ -110,11 +111,11 @@ impl HardwareLimits {
     }
 
     /// Describes how close each measurement of sequential single-record appends came to its bound.
-    pub(super) fn bound_comparisons(&self, outcomes: &[AppendBenchResult]) -> Vec<String> {
+    pub(super) fn describe_bound_comparisons(&self, outcomes: &[AppendBenchResult]) -> Vec<String> {
         let is_sequential = |outcome: &&AppendBenchResult| outcome.batch == 1 && outcome.in_flight == Some(1);
         let share = |outcome: &AppendBenchResult| {
             let (records_per_s, rtt_us) = (outcome.records_per_s?, outcome.rtt_us?);
-            let bound = self.sequential_bound(outcome)?;
+            let bound = self.sequential_records_per_s_max(outcome)?;
             let share = 100.0 * records_per_s / bound;
             let rtt = format_micros(rtt_us);
             let caveat =
@@ -147,31 +148,32 @@ pub(super) const EXAMPLE: HardwareLimits = HardwareLimits {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::append_result::example, *};
+    use super::{super::append_result::sample_result, *};
 
     #[test]
     fn bounds_are_derived_from_the_measured_limits() {
         let bound = |brokers, rtt_us, client_rtt_us| {
             let (rtt_us, client_rtt_us) = (Some(rtt_us), Some(client_rtt_us));
-            EXAMPLE.sequential_bound(&AppendBenchResult {
+            EXAMPLE.sequential_records_per_s_max(&AppendBenchResult {
                 brokers,
                 rtt_us,
                 client_rtt_us,
-                ..example(1, 1, 0.0)
+                ..sample_result(1, 1, 0.0)
             })
         };
         assert_eq!(bound(3, 0, 0), Some(5000.0));
         assert_eq!(bound(1, 4800, 0), Some(1e6 / 150.0), "a single broker does not replicate");
         assert_eq!(bound(3, 4800, 0), Some(200.0), "one round trip to a follower");
         assert_eq!(bound(3, 4900, 4900), Some(100.0), "one round trip to the leader, one to a follower");
-        assert_eq!(EXAMPLE.disk_bound(3, 256), 1e6);
-        let shares = EXAMPLE.bound_comparisons(&[example(1, 1, 4000.0), example(8, 1, 9000.0)]);
+        assert_eq!(EXAMPLE.disk_records_per_s_max(3, 256), 1e6);
+        let shares =
+            EXAMPLE.describe_bound_comparisons(&[sample_result(1, 1, 4000.0), sample_result(8, 1, 9000.0)]);
         assert_eq!(shares.len(), 1);
         assert!(shares[0].ends_with("80 % of the 5,000 records/s that sync and network allow"), "{shares:?}");
-        let impossible = EXAMPLE.bound_comparisons(&[example(1, 1, 6000.0)]);
+        let impossible = EXAMPLE.describe_bound_comparisons(&[sample_result(1, 1, 6000.0)]);
         assert!(impossible[0].contains("120 % of") && impossible[0].contains("was busier"), "{impossible:?}");
         let disturbed = HardwareLimits { fdatasync_p50_us: 3000, fdatasync_3_p50_us: 100, ..EXAMPLE };
-        assert_eq!(disturbed.sequential_bound(&example(1, 1, 0.0)), Some(5000.0));
+        assert_eq!(disturbed.sequential_records_per_s_max(&sample_result(1, 1, 0.0)), Some(5000.0));
     }
 
     #[test]

@@ -26,7 +26,7 @@ use sequor_transport::{
 };
 use tokio::runtime::{self, Runtime};
 
-use super::super::latency_recorder::{histogram, micros};
+use super::super::latency_recorder::{micros, new_latency_histogram};
 
 /// Duration of each measurement.
 const MEASURE_DURATION: Duration = Duration::from_millis(500);
@@ -43,22 +43,22 @@ where
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     result.map_err(|error| {
-        CliExitCode::Error.because(format!("QUIC over loopback: {what}")).caused_by(&*error.into())
+        CliExitCode::Error.with_message(format!("QUIC over loopback: {what}")).caused_by(&*error.into())
     })
 }
 
 /// Returns the round-trip latencies of a small message, and the one-way throughput in bytes per second.
-pub(super) fn measure() -> Result<(Histogram<u64>, f64), CliError> {
+pub(super) fn measure_latency_and_throughput() -> Result<(Histogram<u64>, f64), CliError> {
     let certified =
         with_context("cannot generate a certificate", rcgen::generate_simple_self_signed([NAME.to_owned()]))?;
     let certificate = certified.cert.der().clone();
     let key = PrivatePkcs8KeyDer::from(certified.signing_key.serialize_der());
-    let listening = quic::socket(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
+    let listening = quic::bind_socket(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     let socket = with_context("cannot open a socket", listening)?;
     let address = with_context("cannot open a socket", socket.local_addr())?;
     let server = server_config(certificate.clone(), key.into(), address)?;
     let serving = thread::spawn(move || {
-        with_context("cannot start a runtime", runtime())?.block_on(serve(socket, server))
+        with_context("cannot start a runtime", runtime())?.block_on(run_echo_server(socket, server))
     });
     let client_result = with_context("cannot start a runtime", runtime())?
         .block_on(run_client(address, client_config(certificate, address)?));
@@ -82,7 +82,11 @@ fn server_config(
     let tls = with_context("cannot set up TLS", builder.with_single_cert(vec![certificate], key))?;
     let crypto = with_context("cannot set up TLS", QuicServerConfig::try_from(tls))?;
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
-    config.transport_config(quic::config(QuicEndpointRole::Broker, QuicSettings::default(), address));
+    config.transport_config(quic::direct_transport_config(
+        QuicEndpointRole::Broker,
+        QuicSettings::default(),
+        address,
+    ));
     Ok(config)
 }
 
@@ -97,12 +101,16 @@ fn client_config(
     let tls = with_context("cannot set up TLS", builder)?.with_root_certificates(roots).with_no_client_auth();
     let crypto = with_context("cannot set up TLS", QuicClientConfig::try_from(tls))?;
     let mut config = ClientConfig::new(Arc::new(crypto));
-    config.transport_config(quic::config(QuicEndpointRole::Client, QuicSettings::default(), address));
+    config.transport_config(quic::direct_transport_config(
+        QuicEndpointRole::Client,
+        QuicSettings::default(),
+        address,
+    ));
     Ok(config)
 }
 
 /// Echoes pings on the first stream, and drains the second. Returns the second stream's throughput in bytes per second.
-async fn serve(socket: std::net::UdpSocket, config: ServerConfig) -> Result<f64, CliError> {
+async fn run_echo_server(socket: std::net::UdpSocket, config: ServerConfig) -> Result<f64, CliError> {
     let endpoint = Endpoint::new(quic::endpoint_config(MTU), Some(config), socket, Arc::new(TokioRuntime));
     let endpoint = with_context("cannot create an endpoint", endpoint)?;
     let incoming = endpoint.accept().await.ok_or("the endpoint was closed");
@@ -128,14 +136,14 @@ async fn serve(socket: std::net::UdpSocket, config: ServerConfig) -> Result<f64,
 
 async fn run_client(address: SocketAddr, config: ClientConfig) -> Result<Histogram<u64>, CliError> {
     let socket =
-        with_context("cannot open a socket", quic::socket(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))))?;
+        with_context("cannot open a socket", quic::bind_socket(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))))?;
     let endpoint = Endpoint::new(quic::endpoint_config(MTU), None, socket, Arc::new(TokioRuntime));
     let endpoint = with_context("cannot create an endpoint", endpoint)?;
     let connecting = with_context("cannot connect", endpoint.connect_with(config, address, NAME))?;
     let connection = with_context("cannot connect", connecting.await)?;
 
     let (mut forward, mut backward) = with_context("cannot open a stream", connection.open_bi().await)?;
-    let (mut took, mut message) = (histogram(), [7; PING_BYTES]);
+    let (mut took, mut message) = (new_latency_histogram(), [7; PING_BYTES]);
     let start = Instant::now();
     while start.elapsed() < MEASURE_DURATION {
         let started = Instant::now();

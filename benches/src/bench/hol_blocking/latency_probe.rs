@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use super::{
-    super::latency_recorder::{histogram, micros},
+    super::latency_recorder::{micros, new_latency_histogram},
     workload::run_on_own_thread,
 };
 
@@ -36,7 +36,7 @@ const GRACE: Duration = Duration::from_secs(30);
 /// A running client that writes one key in a loop and records the latency of each write.
 pub(super) struct LatencyProbeClient {
     shared: Arc<LatencyProbeState>,
-    writing: JoinHandle<Result<(), CliError>>,
+    writer_task: JoinHandle<Result<(), CliError>>,
 }
 
 struct LatencyProbeState {
@@ -49,28 +49,28 @@ impl LatencyProbeClient {
     pub(super) async fn start(config: &Config, limit: Duration) -> Result<Self, CliError> {
         let shared = Arc::new(LatencyProbeState {
             should_stop: AtomicBool::new(false),
-            latencies: Mutex::new(histogram()),
+            latencies: Mutex::new(new_latency_histogram()),
         });
         let (ready, started) = oneshot::channel();
         let (config, own) = (config.clone(), Arc::clone(&shared));
         let deadline = Instant::now() + limit + GRACE;
-        let work = move || async move { write(&config, deadline, &own, ready).await };
-        let writing = tokio::spawn(run_on_own_thread(limit + 2 * GRACE, work));
+        let work = move || async move { run_probe_writes(&config, deadline, &own, ready).await };
+        let writer_task = tokio::spawn(run_on_own_thread(limit + 2 * GRACE, work));
         // If the task fails before its first write, `stop` returns the error.
         let _failed = started.await;
-        Ok(Self { shared, writing })
+        Ok(Self { shared, writer_task })
     }
 
     /// Stops after the current write. Returns the write latencies in microseconds.
     pub(super) async fn stop(self) -> Result<Histogram<u64>, CliError> {
         self.shared.should_stop.store(true, Ordering::Relaxed);
-        self.writing.await.expect("the writer task does not panic")?;
+        self.writer_task.await.expect("the writer task does not panic")?;
         let latencies = self.shared.latencies.lock().unwrap_or_else(PoisonError::into_inner);
         Ok(latencies.clone())
     }
 }
 
-async fn write(
+async fn run_probe_writes(
     config: &Config,
     deadline: Instant,
     shared: &LatencyProbeState,

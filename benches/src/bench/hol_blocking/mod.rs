@@ -54,7 +54,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 struct CaseTargets {
     p99: Option<LatencyLimit>,
     /// Maximum growth of the leader's memory in MB.
-    memory_mb: Option<u64>,
+    memory_growth_mb_max: Option<u64>,
     time_limit: Option<Duration>,
 }
 
@@ -69,8 +69,11 @@ enum LatencyLimit {
 impl WorkloadCase {
     fn targets(self) -> CaseTargets {
         let minute = Some(Duration::from_secs(60));
-        let goal =
-            |p99, memory_mb, within| CaseTargets { p99, memory_mb: Some(memory_mb), time_limit: within };
+        let goal = |p99, memory_mb, within| CaseTargets {
+            p99,
+            memory_growth_mb_max: Some(memory_mb),
+            time_limit: within,
+        };
         match self {
             Self::Delete | Self::Transactions => goal(Some(LatencyLimit::Ms(100)), 64, None),
             Self::Listings | Self::Follower => goal(Some(LatencyLimit::TimesBaseline(3)), 64, minute),
@@ -87,14 +90,14 @@ impl WorkloadCase {
 struct CaseResult {
     case: WorkloadCase,
     targets: CaseTargets,
-    done: u64,
-    total: u64,
-    took: Duration,
-    terms: (u64, u64),
+    completed_operations: u64,
+    required_operations: u64,
+    elapsed: Duration,
+    terms_before_and_after: (u64, u64),
     latencies: Histogram<u64>,
     baseline_latencies: Histogram<u64>,
     /// The leader's memory in bytes before the workload, and at its peak.
-    memory: (u64, u64),
+    memory_bytes_before_and_peak: (u64, u64),
 }
 
 pub(super) async fn run(args: HolBlockingArgs) -> Result<(), CliError> {
@@ -107,9 +110,9 @@ async fn run_all(args: &HolBlockingArgs) -> Result<(), CliError> {
     let mut table =
         Table::new(["case", "done", "took", "term", "p99", "longest", "busy p99", "memory, MB", "misses"]);
     for &case in &args.cases {
-        progress.start(case.name().as_str());
+        progress.show_activity(case.name().as_str());
         let (style, row) = match run_case(case, args, &progress).await {
-            Ok(outcome) => outcome.row(),
+            Ok(outcome) => outcome.table_row(),
             // Record the failure, and continue with the other cases.
             Err(failure @ CliError::Message { .. }) => {
                 let mut row = [const { String::new() }; 9];
@@ -118,11 +121,11 @@ async fn run_all(args: &HolBlockingArgs) -> Result<(), CliError> {
             }
             Err(failure) => return Err(failure),
         };
-        progress.end(&row.join("  "));
-        table.row(style, row);
+        progress.finish_measurement(&row.join("  "));
+        table.add_row(style, row);
     }
     progress.finish();
-    buffered_stdout::print_best_effort(&table.text(1..8))
+    buffered_stdout::print_best_effort(&table.render_text(1..8))
 }
 
 async fn run_case(
@@ -132,46 +135,46 @@ async fn run_case(
 ) -> Result<CaseResult, CliError> {
     let work_dir = create_work_dir(args.dir.as_ref())?;
     let mut test_cluster = TestCluster::start(work_dir.path(), args).await?;
-    progress.start(&format!("{}: preparing", case.name()));
+    progress.show_activity(&format!("{}: preparing", case.name()));
     let mut goal = case.targets();
     if let Some(within) = case.prepare(&mut test_cluster, args).await? {
         goal.time_limit = Some(within);
     }
-    progress.start(&format!("{}: measuring the baseline next to spinning threads", case.name()));
+    progress.show_activity(&format!("{}: measuring the baseline next to spinning threads", case.name()));
     let busy = measure_baseline(&test_cluster, case.client_threads(), Duration::from_secs(args.busy_seconds))
         .await?;
-    progress.start(&case.name());
-    let before = (test_cluster.term().await, memory(test_cluster.leader_pid())?);
-    let probe = LatencyProbeClient::start(&test_cluster.config, test_cluster.timeout).await?;
+    progress.show_activity(&case.name());
+    let before = (test_cluster.highest_term().await, process_memory_bytes(test_cluster.leader_pid())?);
+    let probe = LatencyProbeClient::start(&test_cluster.config, test_cluster.workload_timeout).await?;
     let (started, mut peak) = (Instant::now(), before.1);
-    let (process, completed) = (test_cluster.leader_pid(), test_cluster.completed.clone());
+    let (process, completed) = (test_cluster.leader_pid(), test_cluster.completed_operations.clone());
     let work_result = {
-        let mut work = std::pin::pin!(case.work(&mut test_cluster, args));
+        let mut work = std::pin::pin!(case.run_workload(&mut test_cluster, args));
         loop {
             tokio::select! {
                 work_result = &mut work => break work_result,
-                () = sleep(SAMPLE_INTERVAL) => peak = peak.max(memory(process)?),
+                () = sleep(SAMPLE_INTERVAL) => peak = peak.max(process_memory_bytes(process)?),
             }
         }
     };
-    let took = started.elapsed();
+    let elapsed = started.elapsed();
     let latencies = probe.stop().await?;
-    test_cluster.cluster.check()?;
+    test_cluster.cluster.check_running()?;
     if let Err(CliError::Message { text, .. }) = &work_result {
         progress.print(&format!("{}: {text}", case.name()));
     }
-    let terms = (before.0, test_cluster.term().await);
-    let total = case.total(args);
+    let terms_before_and_after = (before.0, test_cluster.highest_term().await);
+    let required_operations = case.required_operations(args);
     Ok(CaseResult {
         case,
         targets: goal,
-        done: completed.get(),
-        total,
-        took,
-        terms,
+        completed_operations: completed.get(),
+        required_operations,
+        elapsed,
+        terms_before_and_after,
         latencies,
         baseline_latencies: busy,
-        memory: (before.1, peak),
+        memory_bytes_before_and_peak: (before.1, peak),
     })
 }
 
@@ -181,7 +184,7 @@ async fn measure_baseline(
     threads: u64,
     length: Duration,
 ) -> Result<Histogram<u64>, CliError> {
-    let probe = LatencyProbeClient::start(&test_cluster.config, test_cluster.timeout).await?;
+    let probe = LatencyProbeClient::start(&test_cluster.config, test_cluster.workload_timeout).await?;
     let until = Instant::now() + length;
     for _ in 0..threads {
         std::thread::spawn(move || while Instant::now() < until {});
@@ -190,7 +193,7 @@ async fn measure_baseline(
     probe.stop().await
 }
 
-fn memory(process: Option<u32>) -> Result<u64, CliError> {
+fn process_memory_bytes(process: Option<u32>) -> Result<u64, CliError> {
     Ok(ProcessStats::read(process.as_slice())?.memory_bytes)
 }
 
@@ -200,7 +203,7 @@ impl CaseResult {
     }
 
     /// Returns the names of the targets that were missed.
-    fn misses(&self) -> Vec<&'static str> {
+    fn missed_targets(&self) -> Vec<&'static str> {
         let Self { targets: goal, latencies, baseline_latencies: busy, .. } = self;
         let latency_limit = goal.p99.map_or(Duration::MAX, |latency_limit| match latency_limit {
             LatencyLimit::Ms(ms) => Duration::from_millis(ms),
@@ -208,35 +211,43 @@ impl CaseResult {
                 Self::p99(busy) * u32::try_from(times).expect("the factor is small")
             }
         });
-        let growth = self.memory.1 - self.memory.0;
+        let growth = self.memory_bytes_before_and_peak.1 - self.memory_bytes_before_and_peak.0;
         [
-            ("done", self.done < self.total),
-            ("time", goal.time_limit.is_some_and(|within| self.took > within)),
-            ("term", self.terms.0 != self.terms.1),
+            ("done", self.completed_operations < self.required_operations),
+            ("time", goal.time_limit.is_some_and(|within| self.elapsed > within)),
+            ("term", self.terms_before_and_after.0 != self.terms_before_and_after.1),
             ("p99", Self::p99(latencies) > latency_limit),
-            ("memory", goal.memory_mb.is_some_and(|max| growth > max * MB)),
+            ("memory", goal.memory_growth_mb_max.is_some_and(|max| growth > max * MB)),
         ]
         .into_iter()
         .filter_map(|(what, misses)| misses.then_some(what))
         .collect()
     }
 
-    fn row(&self) -> (RowStyle, [String; 9]) {
-        let misses = self.misses();
+    fn table_row(&self) -> (RowStyle, [String; 9]) {
+        let misses = self.missed_targets();
         let wait = |wait| format_micros(micros(wait));
-        let done = match self.done >= self.total {
+        let done = match self.completed_operations >= self.required_operations {
             true => "all".to_owned(),
-            false => format!("{} of {}", format_thousands(self.done), format_thousands(self.total)),
+            false => format!(
+                "{} of {}",
+                format_thousands(self.completed_operations),
+                format_thousands(self.required_operations)
+            ),
         };
         let row = [
             self.case.name(),
             done,
-            wait(self.took),
-            format!("{} > {}", self.terms.0, self.terms.1),
+            wait(self.elapsed),
+            format!("{} > {}", self.terms_before_and_after.0, self.terms_before_and_after.1),
             wait(Self::p99(&self.latencies)),
             format_micros(self.latencies.max()),
             wait(Self::p99(&self.baseline_latencies)),
-            format!("{} > {}", self.memory.0 / MB, self.memory.1 / MB),
+            format!(
+                "{} > {}",
+                self.memory_bytes_before_and_peak.0 / MB,
+                self.memory_bytes_before_and_peak.1 / MB
+            ),
             if misses.is_empty() { "-".to_owned() } else { misses.join(", ") },
         ];
         (if misses.is_empty() { RowStyle::Plain } else { RowStyle::Bad }, row)

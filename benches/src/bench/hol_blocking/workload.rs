@@ -16,7 +16,7 @@ use std::{
 use clap::ValueEnum as _;
 use sequor_cli::local_cluster::{
     cluster::{LocalCluster, POLL_INTERVAL, connect, wait_for_leader},
-    load_generator::{SESSION_TTL, batch},
+    load_generator::{SESSION_TTL, build_batch},
 };
 use sequor_cli_common::{cluster_status, exit_codes::CliError, free_ports::free_addresses};
 use sequor_client::{
@@ -30,7 +30,7 @@ use tokio::{
 };
 
 use super::{
-    super::kv::fill,
+    super::kv::populate_keys,
     args::{HolBlockingArgs, MB, WorkloadCase},
 };
 
@@ -87,9 +87,9 @@ pub(super) struct TestCluster {
     pub(super) config: Config,
     client: Client,
     leader: BrokerId,
-    pub(super) completed: ThroughputCounter,
+    pub(super) completed_operations: ThroughputCounter,
     /// Timeout for the workload.
-    pub(super) timeout: Duration,
+    pub(super) workload_timeout: Duration,
 }
 
 impl TestCluster {
@@ -99,10 +99,17 @@ impl TestCluster {
         cluster.launch_all()?;
         let limit = Duration::from_secs(args.seconds);
         let request_timeout = limit.min(*Config::REQUEST_TIMEOUT_RANGE.end());
-        let config = Config::load(cluster.context())?.with_request_timeout(request_timeout);
+        let config = Config::load(cluster.context_path())?.with_request_timeout(request_timeout);
         let client = connect(&mut cluster, &config).await?;
         let leader = wait_for_leader(&mut cluster, &client, &config).await?;
-        Ok(Self { cluster, config, client, leader, completed: ThroughputCounter::default(), timeout: limit })
+        Ok(Self {
+            cluster,
+            config,
+            client,
+            leader,
+            completed_operations: ThroughputCounter::default(),
+            workload_timeout: limit,
+        })
     }
 
     /// Returns the process ID of the initial leader.
@@ -111,10 +118,10 @@ impl TestCluster {
     }
 
     /// Waits for a leader, and returns the highest term of any broker.
-    pub(super) async fn term(&mut self) -> u64 {
+    pub(super) async fn highest_term(&mut self) -> u64 {
         // The term is still informative if no leader is elected.
         let _ignored = wait_for_leader(&mut self.cluster, &self.client, &self.config).await;
-        let rows = cluster_status::fetch_rows(&self.client, &self.config.brokers, TERM_TIMEOUT).await;
+        let rows = cluster_status::fetch_status_rows(&self.client, &self.config.brokers, TERM_TIMEOUT).await;
         rows.iter().filter_map(|row| row.term).max().unwrap_or(0)
     }
 }
@@ -153,14 +160,14 @@ impl WorkloadCase {
     }
 
     /// Returns the number of operations that the case must complete.
-    pub(super) fn total(self, args: &HolBlockingArgs) -> u64 {
+    pub(super) fn required_operations(self, args: &HolBlockingArgs) -> u64 {
         match self {
             Self::Delete => args.keys,
             Self::Transactions => args.transactions,
             Self::Listings => args.keys * LISTINGS,
             Self::Watchers => args.values * args.watchers,
             Self::LargeValues => args.values / VALUES_PER_LARGE * args.watchers,
-            Self::Follower => records_missed(args),
+            Self::Follower => catch_up_record_count(args),
             Self::Reads => args.reads * READS_EACH,
             Self::Semaphore => args.waiters,
             Self::Quotas => QUOTA_CLIENTS * QUOTA_PER_SECOND * QUOTA_SECONDS,
@@ -174,14 +181,14 @@ impl WorkloadCase {
         args: &HolBlockingArgs,
     ) -> Result<Option<Duration>, CliError> {
         match self {
-            Self::Delete | Self::Listings => fill(&test_cluster.client, args.keys, 1).await?,
+            Self::Delete | Self::Listings => populate_keys(&test_cluster.client, args.keys, 1).await?,
             Self::Follower => {
-                test_cluster.cluster.kill(follower(test_cluster))?;
+                test_cluster.cluster.kill(pick_follower(test_cluster))?;
                 let (batch, session) = (
-                    batch(MISSED_BATCH, MISSED_BYTES)?,
-                    test_cluster.client.session(SESSION_TTL).open().await?,
+                    build_batch(MISSED_BATCH, MISSED_BYTES)?,
+                    test_cluster.client.anonymous_producer(SESSION_TTL).open().await?,
                 );
-                for _ in 0..records_missed(args) / MISSED_BATCH {
+                for _ in 0..catch_up_record_count(args) / MISSED_BATCH {
                     session.send_batch(batch.clone()).await?.await?;
                 }
             }
@@ -199,7 +206,7 @@ impl WorkloadCase {
                 let rules =
                     [AclRule::Write(String::new()), AclRule::Limit(QuotaKind::Requests, QUOTA_PER_SECOND)];
                 for number in 0..QUOTA_CLIENTS {
-                    test_cluster.client.allow(&quota_client_name(number), &rules).await?;
+                    test_cluster.client.acls().grant(&quota_client_name(number), &rules).await?;
                 }
             }
             Self::Transactions | Self::Watchers | Self::LargeValues => {}
@@ -208,35 +215,39 @@ impl WorkloadCase {
     }
 
     /// Runs the workload until it is complete or times out.
-    pub(super) async fn work(
+    pub(super) async fn run_workload(
         self,
         test_cluster: &mut TestCluster,
         args: &HolBlockingArgs,
     ) -> Result<(), CliError> {
-        let (limit, config, completed) =
-            (test_cluster.timeout, test_cluster.config.clone(), test_cluster.completed.clone());
+        let (limit, config, completed) = (
+            test_cluster.workload_timeout,
+            test_cluster.config.clone(),
+            test_cluster.completed_operations.clone(),
+        );
         match self {
-            Self::Delete => run_on_own_thread(limit, || delete(config, completed)).await,
+            Self::Delete => run_on_own_thread(limit, || run_deletes(config, completed)).await,
             Self::Transactions => {
                 let count = args.transactions;
-                run_on_own_thread(limit, move || transact(config, count, completed)).await
+                run_on_own_thread(limit, move || run_transactions(config, count, completed)).await
             }
             Self::Listings => {
                 let mut clients = JoinSet::new();
                 for _ in 0..LISTINGS {
                     let (config, completed) = (config.clone(), completed.clone());
-                    clients.spawn(run_on_own_thread(limit, || list(config, completed)));
+                    clients.spawn(run_on_own_thread(limit, || list_keys(config, completed)));
                 }
                 join_all(clients).await
             }
-            Self::Watchers => watch(test_cluster, args.watchers, args.values, VALUE_BYTES).await,
+            Self::Watchers => run_watchers(test_cluster, args.watchers, args.values, VALUE_BYTES).await,
             Self::LargeValues => {
-                watch(test_cluster, args.watchers, args.values / VALUES_PER_LARGE, LARGE_VALUE_BYTES).await
+                run_watchers(test_cluster, args.watchers, args.values / VALUES_PER_LARGE, LARGE_VALUE_BYTES)
+                    .await
             }
-            Self::Follower => catch_up(test_cluster, records_missed(args)).await,
+            Self::Follower => catch_up_follower(test_cluster, catch_up_record_count(args)).await,
             Self::Reads => {
                 let count = args.reads;
-                run_on_own_thread(limit, move || read(config, count, completed)).await
+                run_on_own_thread(limit, move || run_reads(config, count, completed)).await
             }
             Self::Semaphore => contend_for_lock(test_cluster, args.waiters, 2, &completed).await,
             Self::Quotas => run_on_own_thread(limit, move || exceed_quotas(config, completed)).await,
@@ -252,13 +263,13 @@ async fn join_all(mut tasks: JoinSet<Result<(), CliError>>) -> Result<(), CliErr
     Ok(())
 }
 
-async fn delete(config: Config, completed: ThroughputCounter) -> Result<(), CliError> {
+async fn run_deletes(config: Config, completed: ThroughputCounter) -> Result<(), CliError> {
     let client = Client::connect(&config).await?;
     completed.add(client.kv().delete(KeyRange::prefix("bench/")).await?);
     Ok(())
 }
 
-async fn transact(config: Config, count: u64, completed: ThroughputCounter) -> Result<(), CliError> {
+async fn run_transactions(config: Config, count: u64, completed: ThroughputCounter) -> Result<(), CliError> {
     let kv = Client::connect(&config).await?.kv();
     for number in 0..count {
         let puts = (0..PUTS).map(|put| Op::put(format!("k/{number}/{put}"), "v"));
@@ -268,7 +279,7 @@ async fn transact(config: Config, count: u64, completed: ThroughputCounter) -> R
     Ok(())
 }
 
-async fn list(config: Config, completed: ThroughputCounter) -> Result<(), CliError> {
+async fn list_keys(config: Config, completed: ThroughputCounter) -> Result<(), CliError> {
     let kv = Client::connect(&config).await?.kv();
     let mut next = Some(RangeQuery::new(KeyRange::prefix("bench/")));
     while let Some(query) = next {
@@ -280,9 +291,17 @@ async fn list(config: Config, completed: ThroughputCounter) -> Result<(), CliErr
 }
 
 /// Runs one writer and many watchers. All watchers share one thread, but each has its own connection.
-async fn watch(test_cluster: &TestCluster, watchers: u64, values: u64, size: usize) -> Result<(), CliError> {
-    let (limit, completed, config) =
-        (test_cluster.timeout, test_cluster.completed.clone(), test_cluster.config.clone());
+async fn run_watchers(
+    test_cluster: &TestCluster,
+    watchers: u64,
+    values: u64,
+    size: usize,
+) -> Result<(), CliError> {
+    let (limit, completed, config) = (
+        test_cluster.workload_timeout,
+        test_cluster.completed_operations.clone(),
+        test_cluster.config.clone(),
+    );
     let (ready, started) = oneshot::channel();
     let watching = run_on_own_thread(limit, move || async move {
         let (mut tasks, handshakes) = (JoinSet::new(), Arc::new(tokio::sync::Semaphore::new(HANDSHAKES)));
@@ -323,34 +342,38 @@ async fn watch(test_cluster: &TestCluster, watchers: u64, values: u64, size: usi
     tokio::try_join!(watching, writing).map(drop)
 }
 
-fn records_missed(args: &HolBlockingArgs) -> u64 {
+fn catch_up_record_count(args: &HolBlockingArgs) -> u64 {
     (args.missed * MB / MISSED_BYTES).next_multiple_of(MISSED_BATCH)
 }
 
-fn follower(test_cluster: &TestCluster) -> BrokerId {
+fn pick_follower(test_cluster: &TestCluster) -> BrokerId {
     test_cluster
         .cluster
-        .ids()
+        .broker_ids()
         .into_iter()
         .find(|id| *id != test_cluster.leader)
         .expect("the cluster has three brokers")
 }
 
 /// Restarts the killed follower and waits until it has all records.
-async fn catch_up(test_cluster: &mut TestCluster, records: u64) -> Result<(), CliError> {
-    let (follower, started) = (follower(test_cluster), Instant::now());
+async fn catch_up_follower(test_cluster: &mut TestCluster, records: u64) -> Result<(), CliError> {
+    let (follower, started) = (pick_follower(test_cluster), Instant::now());
     test_cluster.cluster.launch(follower)?;
-    while test_cluster.completed.get() < records && started.elapsed() < test_cluster.timeout {
-        if let Ok(report) = test_cluster.client.status(follower, RESPONSE_TIMEOUT).await {
+    while test_cluster.completed_operations.get() < records
+        && started.elapsed() < test_cluster.workload_timeout
+    {
+        if let Ok(report) = test_cluster.client.cluster().status(follower, RESPONSE_TIMEOUT).await {
             let Offset(end) = report.status.end;
-            test_cluster.completed.add(end.saturating_sub(test_cluster.completed.get()));
+            test_cluster
+                .completed_operations
+                .add(end.saturating_sub(test_cluster.completed_operations.get()));
         }
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-async fn read(config: Config, count: u64, completed: ThroughputCounter) -> Result<(), CliError> {
+async fn run_reads(config: Config, count: u64, completed: ThroughputCounter) -> Result<(), CliError> {
     let (kv, mut reads) = (Client::connect(&config).await?.kv(), JoinSet::new());
     for number in 0..count {
         let (kv, completed) = (kv.clone(), completed.clone());
@@ -373,7 +396,7 @@ async fn contend_for_lock(
     completed: &ThroughputCounter,
 ) -> Result<(), CliError> {
     let (config, completed) = (test_cluster.config.clone(), completed.clone());
-    run_on_own_thread(test_cluster.timeout, move || async move {
+    run_on_own_thread(test_cluster.workload_timeout, move || async move {
         let (client, mut waiting) = (Client::connect(&config).await?, JoinSet::new());
         for _ in 0..waiters {
             let (lock, completed) = (client.lock(format!("herd-{slots}")).slots(slots), completed.clone());

@@ -44,7 +44,7 @@ impl SweepDimension {
     }
 
     /// Returns the axis title.
-    fn title(self) -> &'static str {
+    fn axis_title(self) -> &'static str {
         match self {
             Self::Batch => "batch size (records per request)",
             Self::RoundTrip => "round trip",
@@ -65,7 +65,7 @@ impl SweepDimension {
     }
 
     /// Formats a value for the name of a line.
-    fn name(self, value: u64) -> String {
+    fn series_label(self, value: u64) -> String {
         let mark = self.tick_label(value);
         match self {
             Self::Batch => format!("batch {mark}"),
@@ -78,7 +78,7 @@ impl SweepDimension {
     }
 
     /// Returns the distinct measured values in ascending order.
-    fn values(self, outcomes: &[AppendBenchResult]) -> Vec<u64> {
+    fn distinct_values(self, outcomes: &[AppendBenchResult]) -> Vec<u64> {
         let mut values: Vec<_> = outcomes.iter().map(|outcome| self.value(outcome)).collect();
         values.sort_unstable();
         values.dedup();
@@ -86,14 +86,14 @@ impl SweepDimension {
     }
 
     fn x_axis(self, outcomes: &[AppendBenchResult]) -> XAxis {
-        let values = self.values(outcomes);
+        let values = self.distinct_values(outcomes);
         let scale = if values.contains(&0) || self == Self::Brokers {
             AxisScale::Categorical
         } else {
             AxisScale::Log
         };
         let marks = values.iter().map(|value| (*value as f64, self.tick_label(*value))).collect();
-        XAxis { title: self.title().to_owned(), scale, ticks: marks }
+        XAxis { title: self.axis_title().to_owned(), scale, ticks: marks }
     }
 }
 
@@ -109,7 +109,7 @@ fn format_duration(us: f64) -> String {
 }
 
 /// Returns the chart of operations per second against requests in flight, with one line per key-value operation.
-pub(super) fn for_kv(speeds: &[(String, u64, f64)]) -> Chart {
+pub(super) fn kv_chart(speeds: &[(String, u64, f64)]) -> Chart {
     let mut marks: Vec<_> = speeds.iter().map(|(_, in_flight, _)| *in_flight).collect();
     marks.sort_unstable();
     marks.dedup();
@@ -120,7 +120,12 @@ pub(super) fn for_kv(speeds: &[(String, u64, f64)]) -> Chart {
         match lines.iter_mut().find(|line| line.name == name) {
             Some(line) => line.points.push(point),
             None => {
-                lines.push(DataSeries { name, points: vec![point], colour: lines.len(), is_dashed: false });
+                lines.push(DataSeries {
+                    name,
+                    points: vec![point],
+                    colour_index: lines.len(),
+                    is_dashed: false,
+                });
             }
         }
     }
@@ -136,17 +141,21 @@ pub(super) fn for_kv(speeds: &[(String, u64, f64)]) -> Chart {
 }
 
 /// Returns the charts for a set of append measurements.
-pub(super) fn for_append(outcomes: &[AppendBenchResult], limits: Option<&HardwareLimits>) -> Vec<Chart> {
-    let varied: Vec<_> =
-        SweepDimension::ALL.into_iter().filter(|dimension| dimension.values(outcomes).len() > 1).collect();
+pub(super) fn append_charts(outcomes: &[AppendBenchResult], limits: Option<&HardwareLimits>) -> Vec<Chart> {
+    let varied: Vec<_> = SweepDimension::ALL
+        .into_iter()
+        .filter(|dimension| dimension.distinct_values(outcomes).len() > 1)
+        .collect();
     // If nothing was varied, still draw a chart with the single point.
     let x_axis = if varied.is_empty() { &[SweepDimension::Batch][..] } else { &varied };
     let pair = |dimension: &SweepDimension| {
-        let lines = lines(outcomes, *dimension, &varied);
+        let lines = group_into_series(outcomes, *dimension, &varied);
         [throughput_chart(outcomes, *dimension, &lines, limits), latency_chart(outcomes, *dimension, &lines)]
     };
     let is_curve = |(at, dimension): &(usize, &SweepDimension)| {
-        *at == 0 || **dimension == SweepDimension::RoundTrip || dimension.values(outcomes).len() >= VALUES_MIN
+        *at == 0
+            || **dimension == SweepDimension::RoundTrip
+            || dimension.distinct_values(outcomes).len() >= VALUES_MIN
     };
     let x_axis = x_axis.iter().enumerate().filter(is_curve).take(X_AXES_MAX);
     x_axis.flat_map(|(_, dimension)| pair(dimension)).collect()
@@ -155,7 +164,7 @@ pub(super) fn for_append(outcomes: &[AppendBenchResult], limits: Option<&Hardwar
 /// One line of a chart: its name, and its measurements, which differ only in the parameter on the x axis.
 type MeasurementSeries<'a> = (String, Vec<&'a AppendBenchResult>);
 
-fn lines<'a>(
+fn group_into_series<'a>(
     outcomes: &'a [AppendBenchResult],
     x_axis: SweepDimension,
     varied: &[SweepDimension],
@@ -171,7 +180,8 @@ fn lines<'a>(
         }
     }
     let name = |values: &[u64]| {
-        let names: Vec<_> = others.iter().zip(values).map(|(other, value)| other.name(*value)).collect();
+        let names: Vec<_> =
+            others.iter().zip(values).map(|(other, value)| other.series_label(*value)).collect();
         if names.is_empty() { "measured".to_owned() } else { names.join(", ") }
     };
     let mut named: Vec<MeasurementSeries<'_>> =
@@ -182,14 +192,14 @@ fn lines<'a>(
     named
 }
 
-fn line(
+fn build_data_series(
     name: String,
-    (colour, is_dashed): (usize, bool),
+    (colour_index, is_dashed): (usize, bool),
     (x_axis, group): (SweepDimension, &[&AppendBenchResult]),
     measured: impl Fn(&AppendBenchResult) -> Option<f64>,
 ) -> DataSeries {
     let point = |outcome: &&AppendBenchResult| Some((x_axis.value(outcome) as f64, measured(outcome)?));
-    DataSeries { name, points: group.iter().filter_map(point).collect(), colour, is_dashed }
+    DataSeries { name, points: group.iter().filter_map(point).collect(), colour_index, is_dashed }
 }
 
 fn throughput_chart(
@@ -199,14 +209,15 @@ fn throughput_chart(
     limits: Option<&HardwareLimits>,
 ) -> Chart {
     let lines = (0..).zip(groups).map(|(colour, (name, group))| {
-        line(name.clone(), (colour, false), (x_axis, group), |outcome| outcome.records_per_s)
+        build_data_series(name.clone(), (colour, false), (x_axis, group), |outcome| outcome.records_per_s)
     });
-    let bounds =
-        limits.zip(groups.first()).map(|(limits, (_, group))| bounds((x_axis, group), limits, groups.len()));
+    let bounds = limits
+        .zip(groups.first())
+        .map(|(limits, (_, group))| hardware_bound_series((x_axis, group), limits, groups.len()));
     Chart {
         warnings: Vec::new(),
         subtitle: Vec::new(),
-        title: format!("Throughput by {}", x_axis.title()),
+        title: format!("Throughput by {}", x_axis.axis_title()),
         x_axis: x_axis.x_axis(outcomes),
         y_title: "records per second".to_owned(),
         format_y: format_axis_count,
@@ -221,7 +232,7 @@ fn latency_chart(
 ) -> Chart {
     let both = |(colour, (name, group)): (usize, &MeasurementSeries<'_>)| {
         let of = |what: &str, is_dashed, measured: fn(&AppendBenchResult) -> Option<f64>| {
-            line(format!("{name}, {what}"), (colour, is_dashed), (x_axis, group), measured)
+            build_data_series(format!("{name}, {what}"), (colour, is_dashed), (x_axis, group), measured)
         };
         [
             of("p99", false, |outcome| outcome.latency.p99_us.map(|us| us as f64)),
@@ -231,7 +242,7 @@ fn latency_chart(
     Chart {
         warnings: Vec::new(),
         subtitle: Vec::new(),
-        title: format!("Request latency by {}", x_axis.title()),
+        title: format!("Request latency by {}", x_axis.axis_title()),
         x_axis: x_axis.x_axis(outcomes),
         y_title: "latency (time to the acknowledgement)".to_owned(),
         format_y: format_duration,
@@ -241,7 +252,7 @@ fn latency_chart(
 
 /// Returns the hardware bounds against batch size or round-trip time, for the measurements of one line. The bounds use
 /// the colours from `colour` on.
-fn bounds(
+fn hardware_bound_series(
     (x_axis, group): (SweepDimension, &[&AppendBenchResult]),
     limits: &HardwareLimits,
     colour: usize,
@@ -256,14 +267,14 @@ fn bounds(
             return Vec::new();
         }
     };
-    let disk = limits.disk_bound(first.brokers, first.size);
+    let disk = limits.disk_records_per_s_max(first.brokers, first.size);
     let disk_name = format!("limit of the disk, {} brokers: {}/s", first.brokers, format_number(disk));
     let sequential = |outcome: &AppendBenchResult| {
-        Some((limits.sequential_bound(outcome)? * outcome.batch as f64).min(disk))
+        Some((limits.sequential_records_per_s_max(outcome)? * outcome.batch as f64).min(disk))
     };
     vec![
-        line(disk_name, (colour, true), (x_axis, group), |_| Some(disk)),
-        line(sequential_name, (colour + 1, true), (x_axis, group), sequential),
+        build_data_series(disk_name, (colour, true), (x_axis, group), |_| Some(disk)),
+        build_data_series(sequential_name, (colour + 1, true), (x_axis, group), sequential),
     ]
 }
 
@@ -271,7 +282,7 @@ fn bounds(
 mod tests {
     use super::{
         super::super::{
-            append_result::example, hardware_limits::EXAMPLE, latency_recorder::LatencyPercentiles,
+            append_result::sample_result, hardware_limits::EXAMPLE, latency_recorder::LatencyPercentiles,
         },
         *,
     };
@@ -280,9 +291,9 @@ mod tests {
     fn first_varied_parameter_is_the_x_axis_and_the_others_are_lines() {
         let near: Vec<_> = [1, 16]
             .iter()
-            .flat_map(|batch| [1, 8].map(|in_flight| example(*batch, in_flight, 1e3)))
+            .flat_map(|batch| [1, 8].map(|in_flight| sample_result(*batch, in_flight, 1e3)))
             .collect();
-        let charts = for_append(&near, Some(&EXAMPLE));
+        let charts = append_charts(&near, Some(&EXAMPLE));
         let titles: Vec<_> = charts.iter().map(|chart| chart.title.as_str()).collect();
         assert_eq!(
             titles.len(),
@@ -294,19 +305,19 @@ mod tests {
         assert_eq!(names, [["1 in flight", "8 in flight"], bounds].concat());
         assert_eq!(charts[0].lines[3].points, [(1.0, 5000.0), (16.0, 80_000.0)]);
         assert_eq!(charts[1].lines.len(), 4, "p50 and p99 of each");
-        assert!(charts.iter().all(|chart| chart.svg().starts_with("<svg ")));
+        assert!(charts.iter().all(|chart| chart.render_svg().starts_with("<svg ")));
     }
 
     #[test]
     fn zero_round_trip_uses_a_categorical_axis() {
-        let far = AppendBenchResult { rtt_us: Some(5000), ..example(1, 1, 90.0) };
-        let charts = for_append(&[example(1, 1, 4000.0), far], Some(&EXAMPLE));
+        let far = AppendBenchResult { rtt_us: Some(5000), ..sample_result(1, 1, 90.0) };
+        let charts = append_charts(&[sample_result(1, 1, 4000.0), far], Some(&EXAMPLE));
         assert_eq!((charts.len(), charts[0].x_axis.scale), (2, AxisScale::Categorical));
         assert_eq!(charts[0].x_axis.ticks[1].1, "5.00 ms");
         assert_eq!(charts[0].lines[2].points[0], (0.0, 5000.0));
-        let others = AppendBenchResult { rtt_us: None, ..example(1, 1, 4000.0) };
+        let others = AppendBenchResult { rtt_us: None, ..sample_result(1, 1, 4000.0) };
         assert_eq!(
-            for_append(&[others], Some(&EXAMPLE))[0].lines.len(),
+            append_charts(&[others], Some(&EXAMPLE))[0].lines.len(),
             1,
             "an existing cluster has no bounds"
         );
@@ -314,16 +325,19 @@ mod tests {
 
     #[test]
     fn single_or_missing_measurement_still_renders() {
-        assert_eq!(for_append(&[example(1, 1, 4000.0)], None).len(), 2);
-        assert!(for_append(&[], None).iter().all(|chart| chart.svg().ends_with("</svg>\n")));
+        assert_eq!(append_charts(&[sample_result(1, 1, 4000.0)], None).len(), 2);
+        assert!(append_charts(&[], None).iter().all(|chart| chart.render_svg().ends_with("</svg>\n")));
         let silent = AppendBenchResult {
             records_per_s: None,
             latency: LatencyPercentiles::default(),
-            ..example(1, 1, 0.0)
+            ..sample_result(1, 1, 0.0)
         };
-        let charts = for_append(&[silent], None);
+        let charts = append_charts(&[silent], None);
         assert!(charts.iter().flat_map(|chart| &chart.lines).all(|line| line.points.is_empty()));
-        assert!(charts.iter().all(|chart| chart.svg().ends_with("</svg>\n")), "missing values are not drawn");
+        assert!(
+            charts.iter().all(|chart| chart.render_svg().ends_with("</svg>\n")),
+            "missing values are not drawn"
+        );
     }
 
     #[test]

@@ -13,36 +13,36 @@ use super::{
 };
 
 /// Renders the report of `bench append`.
-pub(super) fn append_page(sweep_results: &SweepResults) -> String {
+pub(super) fn render_append_report(sweep_results: &SweepResults) -> String {
     let SweepResults { machine, settings, limits, results, advice, warnings } = sweep_results;
     let mut page = HtmlPage::new("sequor-lab bench append", &machine.warnings());
-    advice.iter().for_each(|sentence| page.headline(sentence));
-    chart_selection::for_append(results, limits.as_ref()).iter().for_each(|chart| page.chart(chart));
-    page.heading("Results");
+    advice.iter().for_each(|sentence| page.add_headline(sentence));
+    chart_selection::append_charts(results, limits.as_ref()).iter().for_each(|chart| page.add_chart(chart));
+    page.add_heading("Results");
     add_results(&mut page, results);
-    settings.skipped.iter().chain(warnings).for_each(|warning| page.warning(warning));
-    page.heading("Cost per cycle and per record");
-    page.paragraph(COSTS);
+    settings.skipped.iter().chain(warnings).for_each(|warning| page.add_warning(warning));
+    page.add_heading("Cost per cycle and per record");
+    page.add_paragraph(COSTS);
     add_costs(&mut page, results);
     if let Some(limits) = limits {
-        page.heading("Hardware limits");
-        page.key_value_table(&limits.rows());
-        limits.bound_comparisons(results).iter().for_each(|share| page.paragraph(share));
+        page.add_heading("Hardware limits");
+        page.add_key_value_table(&limits.table_rows());
+        limits.describe_bound_comparisons(results).iter().for_each(|share| page.add_paragraph(share));
     }
-    page.heading("Machine and settings");
-    page.key_value_table(&[machine.rows(), settings_rows(sweep_results)].concat());
-    page.heading("Method");
-    page.paragraph(METHOD);
-    page.collapsed("All results as CSV", &append_result::csv(results));
+    page.add_heading("Machine and settings");
+    page.add_key_value_table(&[machine.labelled_values(), settings_rows(sweep_results)].concat());
+    page.add_heading("Method");
+    page.add_paragraph(METHOD);
+    page.add_collapsed_text("All results as CSV", &append_result::format_csv(results));
     page.render()
 }
 
 /// Renders the report of `bench kv`. Each entry of `speeds` is an operation, its requests in flight, and its operations
 /// per second.
-pub(super) fn kv_page(machine: &HostInfo, speeds: &[(String, u64, f64)], text: &str) -> String {
+pub(super) fn render_kv_report(machine: &HostInfo, speeds: &[(String, u64, f64)], text: &str) -> String {
     let mut page = HtmlPage::new("sequor-lab bench kv", &machine.warnings());
-    page.chart(&chart_selection::for_kv(speeds));
-    page.preformatted(text);
+    page.add_chart(&chart_selection::kv_chart(speeds));
+    page.add_preformatted(text);
     page.render()
 }
 
@@ -127,7 +127,7 @@ fn add_results(page: &mut HtmlPage, outcomes: &[AppendBenchResult]) {
         ];
         [load_cells(outcome), rates.to_vec(), times.to_vec()].concat()
     };
-    page.table(&[&LOAD[..], &head].concat(), outcomes.iter().map(row));
+    page.add_table(&[&LOAD[..], &head].concat(), outcomes.iter().map(row));
 }
 
 fn add_costs(page: &mut HtmlPage, outcomes: &[AppendBenchResult]) {
@@ -162,17 +162,17 @@ fn add_costs(page: &mut HtmlPage, outcomes: &[AppendBenchResult]) {
         let ratios = ratios.map(|ratio| format_optional(ratio, format_number));
         [load_cells(outcome), ratios.to_vec()].concat()
     };
-    page.table(&[&LOAD[..], &head].concat(), outcomes.iter().map(row));
+    page.add_table(&[&LOAD[..], &head].concat(), outcomes.iter().map(row));
 }
 
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{append_result::example, hardware_limits::EXAMPLE, sweep_results::SweepSettings},
+        super::{append_result::sample_result, hardware_limits::EXAMPLE, sweep_results::SweepSettings},
         *,
     };
 
-    fn sweep_results() -> SweepResults {
+    fn sample_sweep_results() -> SweepResults {
         let settings = SweepSettings {
             seconds: 3,
             warm_up_ms: 500,
@@ -181,7 +181,7 @@ mod tests {
             set: vec!["mtu=1452".into()],
             skipped: vec!["skipped: <one> & another".into()],
         };
-        let results = [1, 16, 256].map(|batch| example(batch, 1, 2000.0 * batch as f64)).to_vec();
+        let results = [1, 16, 256].map(|batch| sample_result(batch, 1, 2000.0 * batch as f64)).to_vec();
         let advice = vec!["Take batches of 256.".into()];
         let warnings = vec!["batch 16: only 75 % & no more".into()];
         SweepResults {
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn page_shows_charts_and_all_warnings() {
-        let page = append_page(&sweep_results());
+        let page = render_append_report(&sample_sweep_results());
         assert_eq!(page.matches("<svg").count(), 2, "records and latency over batches");
         assert!(
             page.contains("&lt;one&gt; &amp; another") && page.contains("only 75 % &amp; no more"),
@@ -206,8 +206,11 @@ mod tests {
 
     #[test]
     fn warning_about_a_busy_machine_precedes_all_results() {
-        let results = sweep_results();
-        let pages = [(append_page(&results), "Take batches"), (kv_page(&results.machine, &[], ""), "<svg")];
+        let results = sample_sweep_results();
+        let pages = [
+            (render_append_report(&results), "Take batches"),
+            (render_kv_report(&results.machine, &[], ""), "<svg"),
+        ];
         for (page, first_result) in pages {
             assert!(page.find("already busy").unwrap() < page.find(first_result).unwrap(), "{page}");
         }

@@ -22,20 +22,20 @@ const TRANSACTION_OPS_MAX: u64 = 128;
 const PAGE_KEYS: i64 = 500;
 
 /// Returns the CPU time in milliseconds that all servers use for the row's load.
-pub(super) async fn measure(
+pub(super) async fn measure_cpu_ms(
     row: Row,
     mut servers: EtcdApiServers,
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
     match row {
-        Row::WatchCreation => create_watches_cpu_ms(&mut servers, settings.size).await,
+        Row::WatchCreation => create_watches_cpu_ms(&mut servers, settings.load_size).await,
         Row::UnrelatedWatches => puts_cpu_ms(&mut servers, settings).await,
-        Row::Paging => paging_cpu_ms(&mut servers, settings.size).await,
-        _ => Err(CliExitCode::Usage.because(format!("{} does not use etcd's API", row.name()))),
+        Row::Paging => paging_cpu_ms(&mut servers, settings.load_size).await,
+        _ => Err(CliExitCode::Usage.with_message(format!("{} does not use etcd's API", row.name()))),
     }
 }
 
-fn key(index: u64) -> String {
+fn numbered_key(index: u64) -> String {
     format!("key/{index:07}")
 }
 
@@ -46,12 +46,12 @@ async fn create_watches(
     pipelined: u64,
 ) -> Result<Option<WatchStream>, CliError> {
     let Some(last) = count.checked_sub(1) else { return Ok(None) };
-    let mut watches = client.watch(key(0)).await?;
+    let mut watches = client.watch(numbered_key(0)).await?;
     for first in (1..count).step_by(pipelined as usize) {
-        watches.add((first..count.min(first + pipelined)).map(key)).await?;
+        watches.add_watches((first..count.min(first + pipelined)).map(numbered_key)).await?;
     }
     // A server may confirm a watch before it has set it up. An event proves that this work is done.
-    client.put(&key(last)).await?;
+    client.put(&numbered_key(last)).await?;
     watches.wait_for_event().await?;
     Ok(Some(watches))
 }
@@ -59,28 +59,28 @@ async fn create_watches(
 async fn create_watches_cpu_ms(servers: &mut EtcdApiServers, count: u64) -> Result<f64, CliError> {
     let meter = servers.cpu_meter()?;
     let _watches = create_watches(&mut servers.client, count, 1).await?;
-    meter.elapsed_ms()
+    meter.used_cpu_ms()
 }
 
 async fn puts_cpu_ms(servers: &mut EtcdApiServers, settings: &PointSettings<'_>) -> Result<f64, CliError> {
-    let _watches = create_watches(&mut servers.client, settings.size, PIPELINED_WATCHES).await?;
+    let _watches = create_watches(&mut servers.client, settings.load_size, PIPELINED_WATCHES).await?;
     let meter = servers.cpu_meter()?;
-    for _ in 0..settings.repetitions(PUTS) {
+    for _ in 0..settings.scaled_repetitions(PUTS) {
         servers.client.put("unwatched").await?;
-        sleep(settings.wait_time(PUT_PAUSE)).await;
+        sleep(settings.scaled_wait_time(PUT_PAUSE)).await;
     }
-    meter.elapsed_ms()
+    meter.used_cpu_ms()
 }
 
 async fn paging_cpu_ms(servers: &mut EtcdApiServers, keys: u64) -> Result<f64, CliError> {
     for first in (0..keys).step_by(TRANSACTION_OPS_MAX as usize) {
-        servers.client.put_all((first..keys.min(first + TRANSACTION_OPS_MAX)).map(key)).await?;
+        servers.client.put_all((first..keys.min(first + TRANSACTION_OPS_MAX)).map(numbered_key)).await?;
     }
     let revision = servers.client.put("other").await? - 1;
 
     let meter = servers.cpu_meter()?;
     let mut request = RangeRequest {
-        key: key(0).into(),
+        key: numbered_key(0).into(),
         range_end: "key0".into(),
         limit: PAGE_KEYS,
         revision,
@@ -96,7 +96,7 @@ async fn paging_cpu_ms(servers: &mut EtcdApiServers, keys: u64) -> Result<f64, C
         }
     }
     if read != keys {
-        return Err(CliExitCode::Error.because(format!("the pages had {read} keys instead of {keys}")));
+        return Err(CliExitCode::Error.with_message(format!("the pages had {read} keys instead of {keys}")));
     }
-    meter.elapsed_ms()
+    meter.used_cpu_ms()
 }

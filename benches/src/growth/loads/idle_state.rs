@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use sequor_cli::local_cluster::{cluster::POLL_INTERVAL, process_stats::ProcessStats};
-use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot_error};
 use sequor_client::Record;
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{MeasuredCluster, PointSettings, RECORD_VALUE, repeat};
+use super::{MeasuredCluster, PointSettings, RECORD_VALUE, repeat_concurrently};
 
 /// How long after the last grant every lease and session has been renewed once. A first renewal is logged, and must not
 /// be extrapolated. The write session of a lock has the longest TTL, and is first renewed after 10 s.
@@ -24,7 +24,7 @@ pub(super) async fn log_megabytes_per_day(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
-    let clients = cluster.connect(3 * settings.size).await?;
+    let clients = cluster.connect_clients(3 * settings.load_size).await?;
     let (mut locks, mut waiting) = (Vec::new(), JoinSet::new());
     for (index, [holder, waiter, member]) in clients.as_chunks().0.iter().enumerate() {
         let name = format!("idle-{index}");
@@ -33,26 +33,26 @@ pub(super) async fn log_megabytes_per_day(
         waiting.spawn(async move { lock.acquire().await.is_ok() });
         let mut consumer = member.consumer(&name).join().await?;
         waiting.spawn(async move { consumer.recv().await.is_ok() });
-        while holder.lock_entries(&name).await?.len() < 2 {
-            waiting.try_join_next().map_or(Ok(()), |_| Err(lease_expired()))?;
+        while holder.locks().entries(&name).await?.len() < 2 {
+            waiting.try_join_next().map_or(Ok(()), |_| Err(lease_expired_error()))?;
             sleep(POLL_INTERVAL).await;
         }
     }
-    sleep(settings.wait_time(FIRST_RENEWALS_TIME)).await;
+    sleep(settings.scaled_wait_time(FIRST_RENEWALS_TIME)).await;
 
     let (before, start) = (cluster.leader_counters().await?, Instant::now());
-    sleep(settings.wait_time(settings.idle_time)).await;
+    sleep(settings.scaled_wait_time(settings.idle_time)).await;
     let bytes = cluster.leader_counters().await?.block_bytes - before.block_bytes;
     let days = start.elapsed().as_secs_f64() / DAY_S;
 
     if waiting.try_join_next().is_some() || locks.iter().any(|lock| lock.lease().remaining().is_zero()) {
-        return Err(lease_expired());
+        return Err(lease_expired_error());
     }
     Ok(bytes as f64 / MEGABYTE / days)
 }
 
-fn lease_expired() -> CliError {
-    CliExitCode::Error.because("a lease expired during the measurement: repeat it on an idle machine")
+fn lease_expired_error() -> CliError {
+    CliExitCode::Error.with_message("a lease expired during the measurement: repeat it on an idle machine")
 }
 
 /// Returns the leader's memory after `size` producers have written one record each.
@@ -62,7 +62,9 @@ pub(super) async fn producer_names_megabytes(
 ) -> Result<f64, CliError> {
     let append =
         |index| cluster.client.append_once(format!("producer-{index:07}"), [Record::new(RECORD_VALUE)]);
-    repeat(settings.size, CONCURRENT_PRODUCERS, append).await.map_err(cannot("create the producers"))?;
-    sleep(settings.wait_time(MEMORY_RELEASE_TIME)).await;
-    Ok(ProcessStats::read(&[cluster.leader_process()])?.memory_bytes as f64 / MEGABYTE)
+    repeat_concurrently(settings.load_size, CONCURRENT_PRODUCERS, append)
+        .await
+        .map_err(cannot_error("create the producers"))?;
+    sleep(settings.scaled_wait_time(MEMORY_RELEASE_TIME)).await;
+    Ok(ProcessStats::read(&[cluster.leader_pid()])?.memory_bytes as f64 / MEGABYTE)
 }

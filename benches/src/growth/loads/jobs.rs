@@ -5,12 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use sequor_cli_common::exit_codes::{CliError, cannot};
+use sequor_cli_common::exit_codes::{CliError, cannot_error};
 use sequor_client::Client;
 use sequor_jobs::{JobsExt, Schedule, ScheduleClient};
 use tokio::process::Command;
 
-use super::{MeasuredCluster, PointSettings, VALUE, repeat};
+use super::{MeasuredCluster, PointSettings, VALUE, repeat_concurrently};
 use crate::growth::sibling_program;
 
 /// Number of calls in flight while the tasks or schedules are created.
@@ -32,23 +32,28 @@ pub(super) async fn entries_per_once(
     // A client's first call also creates what its later calls share.
     run_tasks(&cluster.client, "warm-up", 1, 1).await?;
     let before = cluster.leader_counters().await?;
-    run_tasks(&cluster.client, "task", settings.size, 1).await?;
-    Ok((cluster.leader_counters().await?.proposals - before.proposals) as f64 / settings.size as f64)
+    run_tasks(&cluster.client, "task", settings.load_size, 1).await?;
+    Ok((cluster.leader_counters().await?.proposals - before.proposals) as f64 / settings.load_size as f64)
 }
 
 /// Returns the brokers' CPU time for a `once`, divided by that for a put. Both have `size` calls in flight.
-pub(super) async fn once_cpu_in_puts(
+pub(super) async fn once_to_put_cpu_ratio(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
-    let (kv, calls) =
-        (cluster.client.kv(), settings.repetitions(CALLS_MIN.max(CALLS_PER_SLOT * settings.size)));
+    let (kv, calls) = (
+        cluster.client.kv(),
+        settings.scaled_repetitions(CALLS_MIN.max(CALLS_PER_SLOT * settings.load_size)),
+    );
     let meter = cluster.cpu_meter()?;
-    repeat(calls * PUTS_PER_ONCE, settings.size, |index| kv.put(format!("key-{index:07}"), VALUE)).await?;
-    let puts_ms = meter.elapsed_ms()?;
+    repeat_concurrently(calls * PUTS_PER_ONCE, settings.load_size, |index| {
+        kv.put(format!("key-{index:07}"), VALUE)
+    })
+    .await?;
+    let puts_ms = meter.used_cpu_ms()?;
     let meter = cluster.cpu_meter()?;
-    run_tasks(&cluster.client, "task", calls, settings.size).await?;
-    Ok(meter.elapsed_ms()? * PUTS_PER_ONCE as f64 / puts_ms)
+    run_tasks(&cluster.client, "task", calls, settings.load_size).await?;
+    Ok(meter.used_cpu_ms()? * PUTS_PER_ONCE as f64 / puts_ms)
 }
 
 /// Returns the brokers' CPU time for one `sequor check` beside `size` finished tasks.
@@ -56,7 +61,7 @@ pub(super) async fn check_cpu_ms_beside_tasks(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
-    run_tasks(&cluster.client, "task", settings.size, SETUP_CONCURRENCY).await?;
+    run_tasks(&cluster.client, "task", settings.load_size, SETUP_CONCURRENCY).await?;
     check_cpu_ms(cluster, settings).await
 }
 
@@ -69,7 +74,7 @@ pub(super) async fn check_cpu_ms_beside_schedules(
     let add = async |index| {
         schedules.add(&format!("schedule-{index:07}"), Schedule::new("0 0 1 1 *", ["true"]), now_ms).await
     };
-    repeat(settings.size, SETUP_CONCURRENCY, add).await?;
+    repeat_concurrently(settings.load_size, SETUP_CONCURRENCY, add).await?;
     check_cpu_ms(cluster, settings).await
 }
 
@@ -77,26 +82,26 @@ pub(super) async fn check_cpu_ms_beside_schedules(
 async fn run_tasks(client: &Client, prefix: &str, count: u64, concurrency: u64) -> Result<(), CliError> {
     let once =
         |index| client.once(format!("{prefix}-{index:07}")).run(|_| async { Ok::<_, Infallible>("done") });
-    Ok(repeat(count, concurrency, once).await?)
+    Ok(repeat_concurrently(count, concurrency, once).await?)
 }
 
 /// Runs `sequor check` repeatedly, and returns the median of the brokers' CPU times. The median excludes background
 /// work that the setup has left, such as a checkpoint.
 async fn check_cpu_ms(cluster: &MeasuredCluster, settings: &PointSettings<'_>) -> Result<f64, CliError> {
-    cluster.wait_until_prepared().await?;
+    cluster.wait_until_preallocated().await?;
     let mut command = Command::new(sibling_program("sequor")?);
-    command.args(["check", "--disk-free", "0", "--context"]).arg(cluster.context()?).kill_on_drop(true);
+    command.args(["check", "--disk-free", "0", "--context"]).arg(cluster.context_path()?).kill_on_drop(true);
     let (start, mut times_ms) = (Instant::now(), Vec::new());
     while (times_ms.len() as u64) < CHECKS_MAX {
         let meter = cluster.cpu_meter()?;
-        let output = command.output().await.map_err(cannot("run `sequor check`"))?;
-        times_ms.push(meter.elapsed_ms()?);
+        let output = command.output().await.map_err(cannot_error("run `sequor check`"))?;
+        times_ms.push(meter.used_cpu_ms()?);
         // The exit code 1 is a warning, such as that no worker runs the schedules.
         if !matches!(output.status.code(), Some(0 | 1)) {
             let printed = [output.stdout, output.stderr].concat();
-            return Err(cannot("measure `sequor check`")(String::from_utf8_lossy(&printed)));
+            return Err(cannot_error("measure `sequor check`")(String::from_utf8_lossy(&printed)));
         }
-        if start.elapsed() > settings.wait_time(CHECK_TIME) {
+        if start.elapsed() > settings.scaled_wait_time(CHECK_TIME) {
             break;
         }
     }

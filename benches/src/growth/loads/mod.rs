@@ -21,7 +21,7 @@ use std::{path::Path, time::Duration};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use sequor_cli_common::{
-    exit_codes::{CliError, cannot},
+    exit_codes::{CliError, cannot_error},
     global_flags::GlobalArgs,
 };
 use tokio::time::timeout;
@@ -40,46 +40,46 @@ const SHORT_REPETITIONS_MAX: u64 = 4;
 /// The parameters of one point.
 #[derive(Debug)]
 pub(super) struct PointSettings<'a> {
-    pub(super) size: u64,
+    pub(super) load_size: u64,
     /// An empty directory for the servers' files.
     pub(super) dir: &'a Path,
-    pub(super) is_short: bool,
+    pub(super) is_short_run: bool,
     pub(super) idle_time: Duration,
     /// The etcd program, if the point is measured on etcd.
-    pub(super) etcd: Option<&'a Path>,
+    pub(super) etcd_program: Option<&'a Path>,
     pub(super) global: &'a GlobalArgs,
 }
 
 impl PointSettings<'_> {
     /// Returns the number of brokers or etcd members.
-    pub(super) fn servers(&self) -> usize {
-        if self.is_short { 1 } else { 3 }
+    pub(super) fn server_count(&self) -> usize {
+        if self.is_short_run { 1 } else { 3 }
     }
 
     /// Returns how often to repeat an operation that a full run repeats `full` times.
-    fn repetitions(&self, full: u64) -> u64 {
-        if self.is_short { full.min(SHORT_REPETITIONS_MAX) } else { full }
+    fn scaled_repetitions(&self, full: u64) -> u64 {
+        if self.is_short_run { full.min(SHORT_REPETITIONS_MAX) } else { full }
     }
 
     /// Returns the length of a wait that takes `full` in a full run.
-    fn wait_time(&self, full: Duration) -> Duration {
-        if self.is_short { full.min(Duration::from_millis(10)) } else { full }
+    fn scaled_wait_time(&self, full: Duration) -> Duration {
+        if self.is_short_run { full.min(Duration::from_millis(10)) } else { full }
     }
 }
 
 /// Starts the servers, and measures one point on them.
-pub(super) async fn measure(row: Row, settings: &PointSettings<'_>) -> Result<f64, CliError> {
-    let measurement = match settings.etcd {
+pub(super) async fn measure_point(row: Row, settings: &PointSettings<'_>) -> Result<f64, CliError> {
+    let measurement = match settings.etcd_program {
         Some(etcd) => measure_etcd(row, etcd, settings).boxed_local(),
         None => measure_sequor(row, settings).boxed_local(),
     };
     timeout(POINT_TIMEOUT + settings.idle_time, measurement)
         .await
-        .map_err(cannot("finish the measurement"))?
+        .map_err(cannot_error("finish the measurement"))?
 }
 
 async fn measure_etcd(row: Row, program: &Path, settings: &PointSettings<'_>) -> Result<f64, CliError> {
-    etcd_api::measure(row, EtcdApiServers::start_etcd(program, settings).await?, settings).await
+    etcd_api::measure_cpu_ms(row, EtcdApiServers::start_etcd(program, settings).await?, settings).await
 }
 
 async fn measure_sequor(row: Row, settings: &PointSettings<'_>) -> Result<f64, CliError> {
@@ -90,28 +90,34 @@ async fn measure_sequor(row: Row, settings: &PointSettings<'_>) -> Result<f64, C
         Row::FilteredReaders => readers::cpu_us_per_record(&cluster, settings).boxed_local(),
         Row::LogReaders => readers::leader_cpu_ms(&cluster, settings).boxed_local(),
         Row::OnceEntries => jobs::entries_per_once(&cluster, settings).boxed_local(),
-        Row::OnceCpu => jobs::once_cpu_in_puts(&cluster, settings).boxed_local(),
+        Row::OnceCpu => jobs::once_to_put_cpu_ratio(&cluster, settings).boxed_local(),
         Row::CheckTasks => jobs::check_cpu_ms_beside_tasks(&cluster, settings).boxed_local(),
         Row::CheckSchedules => jobs::check_cpu_ms_beside_schedules(&cluster, settings).boxed_local(),
         Row::Clients => separate_clients::cpu_us_per_append(&cluster, settings).boxed_local(),
-        Row::QuietTopic => topics::quiet_read_cpu_us(&cluster, settings, topics::quiet_topic()).boxed_local(),
+        Row::QuietTopic => {
+            topics::quiet_read_cpu_us(&cluster, settings, topics::quiet_topic_filter()).boxed_local()
+        }
         Row::QuietProducer => {
-            topics::quiet_read_cpu_us(&cluster, settings, topics::quiet_producer()).boxed_local()
+            topics::quiet_read_cpu_us(&cluster, settings, topics::quiet_producer_filter()).boxed_local()
         }
         Row::TopicAppends => topics::us_per_batch(&cluster, settings).boxed_local(),
-        Row::TopicMemory => topics::added_megabytes(&cluster, settings).boxed_local(),
+        Row::TopicMemory => topics::memory_growth_megabytes(&cluster, settings).boxed_local(),
         Row::WatchCreation | Row::UnrelatedWatches | Row::Paging => {
             let gateway = EtcdApiServers::start_gateway(&cluster, settings).await?;
-            etcd_api::measure(row, gateway, settings).boxed_local()
+            etcd_api::measure_cpu_ms(row, gateway, settings).boxed_local()
         }
     };
     let value = load.await?;
-    cluster.check_undisturbed().await?;
+    cluster.check_no_exit_or_election().await?;
     Ok(value)
 }
 
 /// Calls `operation` with each number below `count`, with up to `concurrency` calls in flight.
-async fn repeat<T, E, F>(count: u64, concurrency: u64, operation: impl Fn(u64) -> F) -> Result<(), E>
+async fn repeat_concurrently<T, E, F>(
+    count: u64,
+    concurrency: u64,
+    operation: impl Fn(u64) -> F,
+) -> Result<(), E>
 where
     F: Future<Output = Result<T, E>>,
 {

@@ -1,7 +1,7 @@
 //! What readers of the log cost.
 
 use futures_util::future::try_join_all;
-use sequor_cli_common::exit_codes::{CliError, cannot};
+use sequor_cli_common::exit_codes::{CliError, cannot_error};
 use sequor_client::{Client, Offset, Producer, Record, RecordFilter};
 use tokio::task::JoinSet;
 
@@ -22,31 +22,31 @@ pub(super) async fn cpu_us_per_record(
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
     let producer = cluster.client.producer("writer").open().await?;
-    let clients = cluster.connect(settings.repetitions(FILTERED_READER_CLIENTS)).await?;
+    let clients = cluster.connect_clients(settings.scaled_repetitions(FILTERED_READER_CLIENTS)).await?;
     let key = |reader| format!("reader-{reader}/");
     // One record for each reader, before and after the measurement, proves that all readers were subscribed during it.
     let append_matching_records = async || {
-        for reader in 0..settings.size {
+        for reader in 0..settings.load_size {
             drop(producer.send(Record::new(RECORD_VALUE).with_key(key(reader))).await?);
         }
         producer.flush().await
     };
     append_matching_records().await?;
     let mut readers = JoinSet::new();
-    for (reader, client) in (0..settings.size).zip(clients.iter().cycle()) {
+    for (reader, client) in (0..settings.load_size).zip(clients.iter().cycle()) {
         let filter = RecordFilter { keys: Some(key(reader).into()), ..RecordFilter::default() };
         let mut tail = client.tail_filtered(Offset(0), filter).await?;
         tail.recv().await?;
         readers.spawn(async move { tail.recv().await });
     }
 
-    let (batches, meter) = (settings.repetitions(MEASURED_BATCHES), cluster.cpu_meter()?);
+    let (batches, meter) = (settings.scaled_repetitions(MEASURED_BATCHES), cluster.cpu_meter()?);
     append_batches(&producer, batches).await?;
-    let cpu_ms = meter.elapsed_ms()?;
+    let cpu_ms = meter.used_cpu_ms()?;
 
     append_matching_records().await?;
     while let Some(reader) = readers.join_next().await {
-        reader.map_err(cannot("run a reader"))??;
+        reader.map_err(cannot_error("run a reader"))??;
     }
     Ok(cpu_ms * 1e3 / (batches * BATCH_RECORDS) as f64)
 }
@@ -56,12 +56,13 @@ pub(super) async fn leader_cpu_ms(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
-    let batches = settings.repetitions(LOG_BATCHES);
+    let batches = settings.scaled_repetitions(LOG_BATCHES);
     append_batches(&cluster.client.producer("writer").open().await?, batches).await?;
-    let clients = cluster.connect(settings.size).await?;
-    let meter = CpuMeter::start(&[cluster.leader_process()])?;
-    try_join_all(clients.iter().map(|client| read_before(client, Offset(batches * BATCH_RECORDS)))).await?;
-    meter.elapsed_ms()
+    let clients = cluster.connect_clients(settings.load_size).await?;
+    let meter = CpuMeter::start(&[cluster.leader_pid()])?;
+    try_join_all(clients.iter().map(|client| read_log_until(client, Offset(batches * BATCH_RECORDS))))
+        .await?;
+    meter.used_cpu_ms()
 }
 
 /// Appends batches one at a time. Their records have different keys, which no reader's filter matches.
@@ -74,7 +75,7 @@ async fn append_batches(producer: &Producer, batches: u64) -> Result<(), CliErro
     Ok(())
 }
 
-async fn read_before(client: &Client, end: Offset) -> Result<(), CliError> {
+async fn read_log_until(client: &Client, end: Offset) -> Result<(), CliError> {
     let mut tail = client.tail(Offset(0)).await?;
     while tail.next_batch_before(end).await?.is_some() {}
     Ok(())

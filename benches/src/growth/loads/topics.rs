@@ -19,11 +19,11 @@ const BATCH_RECORDS: u64 = 100;
 const MEASURED_BATCHES: u64 = 30_000;
 const RECORDS_PER_TOPIC: u64 = 10;
 
-pub(super) fn quiet_topic() -> RecordFilter {
+pub(super) fn quiet_topic_filter() -> RecordFilter {
     RecordFilter::topic(QUIET)
 }
 
-pub(super) fn quiet_producer() -> RecordFilter {
+pub(super) fn quiet_producer_filter() -> RecordFilter {
     RecordFilter { producer: Some(QUIET.to_owned()), ..RecordFilter::default() }
 }
 
@@ -36,24 +36,24 @@ pub(super) async fn quiet_read_cpu_us(
     let client = &cluster.client;
     let (quiet, noise) = (client.producer(QUIET).open().await?, client.producer("noise").open().await?);
     quiet.append(Record::new(RECORD_VALUE).with_topic(QUIET)).await?;
-    append_batches(&noise, settings.size.div_ceil(1000), 1000, |_| None).await?;
+    append_batches(&noise, settings.load_size.div_ceil(1000), 1000, |_| None).await?;
     quiet.append(Record::new(RECORD_VALUE).with_topic(QUIET)).await?;
-    if !settings.is_short {
+    if !settings.is_short_run {
         cluster.wait_until_idle().await;
     }
-    read_two(client, &filter).await?;
-    let (reads, meter) = (settings.repetitions(QUIET_READS), cluster.cpu_meter()?);
+    read_two_records(client, &filter).await?;
+    let (reads, meter) = (settings.scaled_repetitions(QUIET_READS), cluster.cpu_meter()?);
     for _ in 0..reads {
-        read_two(client, &filter).await?;
+        read_two_records(client, &filter).await?;
     }
-    Ok(meter.elapsed_ms()? * 1e3 / reads as f64)
+    Ok(meter.used_cpu_ms()? * 1e3 / reads as f64)
 }
 
-async fn read_two(client: &Client, filter: &RecordFilter) -> Result<(), CliError> {
+async fn read_two_records(client: &Client, filter: &RecordFilter) -> Result<(), CliError> {
     let mut tail = client.tail_filtered(Offset(0), filter.clone()).await?;
     for _ in 0..2 {
         if *tail.recv().await?.producer != *QUIET {
-            return Err(CliExitCode::Error.because("the reader received a record of another producer"));
+            return Err(CliExitCode::Error.with_message("the reader received a record of another producer"));
         }
     }
     Ok(())
@@ -65,25 +65,25 @@ pub(super) async fn us_per_batch(
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
     let producer = cluster.client.producer("writer").open().await?;
-    let (batches, start) = (settings.repetitions(MEASURED_BATCHES), Instant::now());
-    append_batches(&producer, batches, BATCH_RECORDS, |batch| batch.checked_rem(settings.size)).await?;
+    let (batches, start) = (settings.scaled_repetitions(MEASURED_BATCHES), Instant::now());
+    append_batches(&producer, batches, BATCH_RECORDS, |batch| batch.checked_rem(settings.load_size)).await?;
     Ok(start.elapsed().as_secs_f64() * 1e6 / batches as f64)
 }
 
 /// Returns by how much the leader's memory grows for `size` topics with ten records each. A short run returns all of
 /// it.
-pub(super) async fn added_megabytes(
+pub(super) async fn memory_growth_megabytes(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
     let producer = cluster.client.producer("writer").open().await?;
     let memory_after = async |has_topics: bool| {
-        append_batches(&producer, settings.size, RECORDS_PER_TOPIC, |batch| has_topics.then_some(batch))
+        append_batches(&producer, settings.load_size, RECORDS_PER_TOPIC, |batch| has_topics.then_some(batch))
             .await?;
-        sleep(settings.wait_time(MEMORY_RELEASE_TIME)).await;
-        Ok::<_, CliError>(ProcessStats::read(&[cluster.leader_process()])?.memory_bytes as f64 / MEGABYTE)
+        sleep(settings.scaled_wait_time(MEMORY_RELEASE_TIME)).await;
+        Ok::<_, CliError>(ProcessStats::read(&[cluster.leader_pid()])?.memory_bytes as f64 / MEGABYTE)
     };
-    let before = if settings.is_short { 0.0 } else { memory_after(false).await? };
+    let before = if settings.is_short_run { 0.0 } else { memory_after(false).await? };
     Ok(memory_after(true).await? - before)
 }
 

@@ -24,7 +24,7 @@ use clap::{ValueEnum, builder::RangedU64ValueParser};
 use indicatif::{ProgressBar, ProgressStyle};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    global_flags::{OutputFormat, number},
+    global_flags::{OutputFormat, parse_number},
     signals::{ShutdownSignal, ShutdownSignalListener},
     terminal::buffered_stdout,
 };
@@ -59,13 +59,13 @@ pub(crate) struct SimulateArgs {
     #[arg(long, default_value = "1000", value_parser = RangedU64ValueParser::<u64>::new().range(1..), value_name = "N")]
     seeds: u64,
     /// The first seed. The others are consecutive.
-    #[arg(long, default_value = "0", value_parser = number, value_name = "SEED")]
+    #[arg(long, default_value = "0", value_parser = parse_number, value_name = "SEED")]
     start: u64,
     /// The fault profile, which selects the faults that can be injected.
     #[arg(long, default_value = "swarm", value_name = "PROFILE")]
     profile: FaultProfileArg,
     /// Run only this seed, and print its faults.
-    #[arg(long, value_parser = number, value_name = "SEED", conflicts_with_all = ["seeds", "start"])]
+    #[arg(long, value_parser = parse_number, value_name = "SEED", conflicts_with_all = ["seeds", "start"])]
     replay: Option<u64>,
     /// Number of seeds to run in parallel. Default: one for each processor.
     #[arg(long, value_name = "N")]
@@ -135,43 +135,50 @@ fn violation_message(seed: u64, profile: FaultProfileArg, what: &str) -> String 
 
 pub(crate) async fn run(args: SimulateArgs) -> Result<(), CliError> {
     let profile: sequor_sim::FaultProfile = args.profile.into();
-    let (start, seeds) = args.replay.map_or((args.start, args.seeds), |seed| (seed, 1));
-    let end = start.checked_add(seeds).ok_or_else(|| {
-        CliExitCode::Usage.because(format!(
-            "the seed range overflows: {seeds} seeds starting at {start} are too many, because seeds go up \
+    let (first_seed, seeds) = args.replay.map_or((args.start, args.seeds), |seed| (seed, 1));
+    let end = first_seed.checked_add(seeds).ok_or_else(|| {
+        CliExitCode::Usage.with_message(format!(
+            "the seed range overflows: {seeds} seeds starting at {first_seed} are too many, because seeds go up \
              to {}",
             u64::MAX - 1
         ))
     })?;
     let threads = args.threads.or_else(|| thread::available_parallelism().ok()).unwrap_or(NonZeroUsize::MIN);
     let mut signals = ShutdownSignalListener::listen()?;
-    let bar = progress(seeds);
+    let bar = new_progress_bar(seeds);
     let started = Instant::now();
-    let (SeedResults { total, passed: done, failure }, interruption) =
-        run_seeds(start..end, profile, threads, &bar, &mut signals).await?;
-    let took = started.elapsed();
+    let (SeedResults { combined_summary, passed_seeds: done, lowest_failing_seed: failure }, interruption) =
+        run_seeds(first_seed..end, profile, threads, &bar, &mut signals).await?;
+    let elapsed = started.elapsed();
     bar.finish_and_clear();
     let failure = match failure {
         // Skip shrinking if it is disabled, or if the user has stopped the run with a signal.
         Some((seed, violation)) if args.no_shrink || interruption.is_some() => {
             Some(FailingSeed::unshrunk(seed, profile, &violation))
         }
-        Some((seed, violation)) => Some(shrink(seed, profile, violation, &mut signals).await),
+        Some((seed, violation)) => Some(shrink_faults(seed, profile, violation, &mut signals).await),
         None => None,
     };
-    let script = args.replay.map(|seed| sequor_sim::fault_schedule(seed, profile).lines().collect());
-    let report =
-        SimulationReport { start, profile, passed: done, took, total, fault_schedule: script, failure };
+    let script = args.replay.map(|seed| sequor_sim::fault_schedule(seed, profile).display_lines().collect());
+    let report = SimulationReport {
+        first_seed,
+        profile,
+        passed_seeds: done,
+        elapsed,
+        combined_summary,
+        fault_schedule: script,
+        failure,
+    };
     buffered_stdout::print_best_effort(&match args.output {
-        OutputFormat::Table => report.table(),
-        OutputFormat::Json => report.json(),
+        OutputFormat::Table => report.to_table(),
+        OutputFormat::Json => report.to_json(),
     })?;
     if let Some(FailingSeed { seed, violation: what, .. }) = report.failure {
-        return Err(CliExitCode::Error.because(violation_message(seed, args.profile, &what)));
+        return Err(CliExitCode::Error.with_message(violation_message(seed, args.profile, &what)));
     }
-    let missing: Vec<_> = report.total.coverage.missing(profile).collect();
+    let missing: Vec<_> = report.combined_summary.coverage.missing_states(profile).collect();
     if done >= FULL_COVERAGE_SEEDS && !missing.is_empty() {
-        return Err(CliExitCode::Error.because(format!(
+        return Err(CliExitCode::Error.with_message(format!(
             "the simulator has lost coverage: {done} seeds never reached these states: {}",
             missing.join(", ")
         )));
@@ -209,7 +216,7 @@ async fn run_seeds(
 
 /// Returns the smallest set of the seed's faults that still violates a guarantee, or all of its faults if a signal
 /// interrupts the search.
-async fn shrink(
+async fn shrink_faults(
     seed: u64,
     profile: sequor_sim::FaultProfile,
     violation: InvariantViolation,
@@ -222,7 +229,7 @@ async fn shrink(
     }
 }
 
-fn progress(seeds: u64) -> ProgressBar {
+fn new_progress_bar(seeds: u64) -> ProgressBar {
     if !io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }

@@ -12,12 +12,12 @@ use serde::Serialize;
 /// The results of a simulation run: totals, state coverage, and the failing seed if there is one.
 #[derive(Debug)]
 pub(super) struct SimulationReport {
-    pub(super) start: u64,
+    pub(super) first_seed: u64,
     pub(super) profile: FaultProfile,
     /// Number of seeds that passed.
-    pub(super) passed: u64,
-    pub(super) took: Duration,
-    pub(super) total: SimulationSummary,
+    pub(super) passed_seeds: u64,
+    pub(super) elapsed: Duration,
+    pub(super) combined_summary: SimulationSummary,
     /// The fault schedule of the seed given with `--replay`.
     pub(super) fault_schedule: Option<Vec<String>>,
     pub(super) failure: Option<FailingSeed>,
@@ -44,11 +44,11 @@ impl FailingSeed {
         // If the violation is a panic, its location has already been printed once. Silence the repeats.
         let hook = panic::take_hook();
         panic::set_hook(Box::new(|_| {}));
-        let shrunk = sequor_sim::shrink(seed, profile);
+        let shrunk = sequor_sim::shrink_fault_schedule(seed, profile);
         panic::set_hook(hook);
         match shrunk {
             Ok((script, still)) => {
-                let (script, still) = (script.lines().collect(), still.to_string());
+                let (script, still) = (script.display_lines().collect(), still.to_string());
                 Self { seed, violation: description, script, is_unshrunk: false, shrunk_violation: still }
             }
             // The seed did not fail again, so the simulation is not deterministic. Report that.
@@ -65,7 +65,7 @@ impl FailingSeed {
     /// Describes a failing seed with all of its faults.
     pub(super) fn unshrunk(seed: u64, profile: FaultProfile, violation: &InvariantViolation) -> Self {
         let description = violation.to_string();
-        let script = sequor_sim::fault_schedule(seed, profile).lines().collect();
+        let script = sequor_sim::fault_schedule(seed, profile).display_lines().collect();
         Self {
             seed,
             shrunk_violation: description.clone(),
@@ -95,32 +95,32 @@ struct ReportJson<'a> {
 
 impl SimulationReport {
     fn seeds_per_s(&self) -> f64 {
-        self.passed as f64 / self.took.as_secs_f64().max(f64::EPSILON)
+        self.passed_seeds as f64 / self.elapsed.as_secs_f64().max(f64::EPSILON)
     }
 
-    fn simulated(&self) -> Duration {
-        Duration::from_micros(self.total.quiescent_us)
+    fn simulated_time(&self) -> Duration {
+        Duration::from_micros(self.combined_summary.time_to_quiescence_us)
     }
 
-    pub(super) fn json(&self) -> String {
+    pub(super) fn to_json(&self) -> String {
         let json = ReportJson {
-            start: self.start,
-            seeds: self.passed,
-            seconds: self.took.as_secs_f64(),
+            start: self.first_seed,
+            seeds: self.passed_seeds,
+            seconds: self.elapsed.as_secs_f64(),
             seeds_per_s: self.seeds_per_s(),
-            simulated_s: self.simulated().as_secs_f64(),
-            events: self.total.events,
-            acknowledged_batches: self.total.acknowledged,
-            delivered_records: self.total.delivered,
-            deaths: self.total.crashes,
-            reached: self.total.coverage.iter().collect(),
+            simulated_s: self.simulated_time().as_secs_f64(),
+            events: self.combined_summary.event_count,
+            acknowledged_batches: self.combined_summary.acknowledged_batches,
+            delivered_records: self.combined_summary.delivered_records,
+            deaths: self.combined_summary.crashes,
+            reached: self.combined_summary.coverage.iter().collect(),
             script: &self.fault_schedule,
             failure: &self.failure,
         };
         serde_json::to_string(&json).expect("the report serializes to JSON") + "\n"
     }
 
-    pub(super) fn table(&self) -> String {
+    pub(super) fn to_table(&self) -> String {
         let mut text = String::new();
         if let Some(script) = &self.fault_schedule {
             text += "Faults:\n\n";
@@ -131,13 +131,13 @@ impl SimulationReport {
         text += &format!(
             "\n{} without a violation in {:.1} s ({:.1} seeds/s): {} of virtual time, {} acknowledged, {} delivered, \
              {} of brokers\n",
-            format_count(self.passed, "seed"),
-            self.took.as_secs_f64(),
+            format_count(self.passed_seeds, "seed"),
+            self.elapsed.as_secs_f64(),
             self.seeds_per_s(),
-            humantime::format_duration(Duration::from_secs(self.simulated().as_secs())),
-            format_count(self.total.acknowledged, "batch"),
-            format_count(self.total.delivered, "record"),
-            format_count(self.total.crashes, "death"),
+            humantime::format_duration(Duration::from_secs(self.simulated_time().as_secs())),
+            format_count(self.combined_summary.acknowledged_batches, "batch"),
+            format_count(self.combined_summary.delivered_records, "record"),
+            format_count(self.combined_summary.crashes, "death"),
         );
         if let Some(FailingSeed { seed, script, is_unshrunk: is_whole, shrunk_violation: still, .. }) =
             &self.failure
@@ -153,13 +153,13 @@ impl SimulationReport {
 
     fn coverage_table(&self) -> String {
         let mut table = Table::new(["state", "times"]);
-        for (state, times) in self.total.coverage.iter() {
-            table.row(RowStyle::Plain, [state.to_owned(), format_thousands(times)]);
+        for (state, times) in self.combined_summary.coverage.iter() {
+            table.add_row(RowStyle::Plain, [state.to_owned(), format_thousands(times)]);
         }
-        for state in self.total.coverage.missing(self.profile) {
-            table.row(RowStyle::Bad, [state.to_owned(), "never".to_owned()]);
+        for state in self.combined_summary.coverage.missing_states(self.profile) {
+            table.add_row(RowStyle::Bad, [state.to_owned(), "never".to_owned()]);
         }
-        table.text(1..)
+        table.render_text(1..)
     }
 }
 
@@ -176,17 +176,17 @@ mod tests {
             is_unshrunk: false,
             shrunk_violation: "a record was duplicated".to_owned(),
         };
-        let took = Duration::from_secs(2);
+        let elapsed = Duration::from_secs(2);
         let report = SimulationReport {
-            start: 10,
+            first_seed: 10,
             profile: FaultProfile::Swarm,
-            passed: 7,
-            took,
-            total: SimulationSummary::default(),
+            passed_seeds: 7,
+            elapsed,
+            combined_summary: SimulationSummary::default(),
             fault_schedule: None,
             failure: Some(broken),
         };
-        let table = report.table();
+        let table = report.to_table();
         assert!(table.contains("acked") && table.contains("never"), "{table}");
         assert!(table.contains("7 seeds without a violation in 2.0 s (3.5 seeds/s)"), "{table}");
         assert!(
@@ -195,7 +195,7 @@ mod tests {
             ),
             "{table}"
         );
-        let json: serde_json::Value = serde_json::from_str(&report.json()).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&report.to_json()).unwrap();
         assert_eq!(json["failure"]["script"], serde_json::json!(["1.000 s  Crash"]));
     }
 }

@@ -17,11 +17,11 @@ use sequor_sim::{FaultProfile, InvariantViolation, SimulationSummary};
 #[derive(Debug)]
 pub(super) struct SeedResults {
     /// The sum of the summaries of all seeds that passed.
-    pub(super) total: SimulationSummary,
+    pub(super) combined_summary: SimulationSummary,
     /// Number of seeds that passed.
-    pub(super) passed: u64,
+    pub(super) passed_seeds: u64,
     /// The lowest failing seed that was found, with its violation.
-    pub(super) failure: Option<(u64, InvariantViolation)>,
+    pub(super) lowest_failing_seed: Option<(u64, InvariantViolation)>,
 }
 
 /// Runs the seeds until one violates a guarantee or `stop` is set. The threads then finish their current seeds and
@@ -35,7 +35,11 @@ pub(super) fn run(
 ) -> SeedResults {
     let next = AtomicU64::new(seeds.start);
     let (sender, receiver) = mpsc::channel();
-    let mut results = SeedResults { total: SimulationSummary::default(), passed: 0, failure: None };
+    let mut results = SeedResults {
+        combined_summary: SimulationSummary::default(),
+        passed_seeds: 0,
+        lowest_failing_seed: None,
+    };
     thread::scope(|scope| {
         for _ in 0..threads.get() {
             let (sender, next) = (sender.clone(), &next);
@@ -60,11 +64,13 @@ pub(super) fn run(
             bar.inc(1);
             match outcome {
                 Ok(summary) => {
-                    results.total.add(&summary);
-                    results.passed += 1;
+                    results.combined_summary.merge(&summary);
+                    results.passed_seeds += 1;
                 }
-                Err(violation) if results.failure.as_ref().is_none_or(|(lowest, _)| seed < *lowest) => {
-                    results.failure = Some((seed, violation));
+                Err(violation)
+                    if results.lowest_failing_seed.as_ref().is_none_or(|(lowest, _)| seed < *lowest) =>
+                {
+                    results.lowest_failing_seed = Some((seed, violation));
                 }
                 Err(_) => {}
             }

@@ -75,7 +75,7 @@ pub(crate) struct TortureArgs {
     pub(super) faults: Vec<FaultSelection>,
 
     /// Number of brokers: 3 or 5.
-    #[arg(long, default_value = "3", value_parser = brokers)]
+    #[arg(long, default_value = "3", value_parser = parse_broker_count)]
     pub(super) brokers: usize,
 
     /// Number of simultaneous producers.
@@ -115,12 +115,12 @@ pub(crate) struct TortureArgs {
 impl TortureArgs {
     pub(super) fn stop_condition(&self) -> StopCondition {
         let else_seconds = (self.kills.is_none() && self.records.is_none()).then_some(DEFAULT_SECONDS);
-        let time = self.seconds.or(else_seconds).map(Duration::from_secs);
-        StopCondition { time, kills: self.kills, records: self.records }
+        let duration = self.seconds.or(else_seconds).map(Duration::from_secs);
+        StopCondition { duration, leader_kills: self.kills, acked_records: self.records }
     }
 }
 
-fn brokers(text: &str) -> Result<usize, String> {
+fn parse_broker_count(text: &str) -> Result<usize, String> {
     match text {
         "3" => Ok(3),
         "5" => Ok(5),

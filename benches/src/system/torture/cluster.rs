@@ -40,17 +40,17 @@ pub(super) struct ChaosCluster {
     pub(super) disks: Option<BrokerDisks>,
     pub(super) config: Config,
     pub(super) client: Client,
-    pub(super) shared: Arc<WorkloadState>,
+    pub(super) workload: Arc<WorkloadState>,
     pub(super) rng: ChaCha8Rng,
     /// Number of producers.
-    pub(super) producers: u64,
+    pub(super) producer_count: u64,
     /// The peak resource usage of any broker while the cluster was healthy. `None` without `/proc`.
     pub(super) peak_usage: Option<ProcessResourceUsage>,
 }
 
 impl ChaosCluster {
     pub(super) fn brokers(&self) -> Vec<BrokerId> {
-        self.cluster.ids()
+        self.cluster.broker_ids()
     }
 
     /// Returns a random broker.
@@ -73,22 +73,22 @@ impl ChaosCluster {
 
     /// Records a fault description in the history.
     pub(super) fn record_fault(&self, what: impl Into<String>) {
-        self.shared.recorder.record(&HistoryEvent::Fault { what: what.into() });
+        self.workload.recorder.record(&HistoryEvent::Fault { what: what.into() });
     }
 
     /// Waits until a quorum follows a leader, and returns that leader.
-    pub(super) async fn leader(&mut self) -> Result<BrokerId, CliError> {
+    pub(super) async fn wait_for_leader(&mut self) -> Result<BrokerId, CliError> {
         wait_for_leader(&mut self.cluster, &self.client, &self.config).await
     }
 
     /// Heals the network and waits for recovery: every broker follows one leader, has applied the first commit index
     /// that this leader reported, and has disk space. Then checks the brokers for resource leaks.
     pub(super) async fn heal(&mut self) -> Result<(), CliError> {
-        self.proxy.heal();
+        self.proxy.clear_link_faults();
         let start = Instant::now();
         let mut wanted = None;
         loop {
-            self.cluster.check()?;
+            self.cluster.check_running()?;
             let rows = self.statuses().await;
             if let Some(leader) = agreed_leader(&rows) {
                 let commit = *wanted.get_or_insert(leader.commit);
@@ -107,14 +107,14 @@ impl ChaosCluster {
     fn check_for_leaks(&mut self) -> Result<(), CliError> {
         for id in self.brokers() {
             let Some(footprint) = self.cluster.pid(id).and_then(ProcessResourceUsage::read) else { continue };
-            footprint.check(id, &self.cluster.data(id), self.producers)?;
+            footprint.check_limits(id, &self.cluster.data_dir(id), self.producer_count)?;
             self.peak_usage = Some(self.peak_usage.unwrap_or_default().fieldwise_max(footprint));
         }
         Ok(())
     }
 
     /// Returns whether any of these brokers reports a full disk.
-    pub(super) async fn is_full(&self, brokers: &[BrokerId]) -> bool {
+    pub(super) async fn has_full_disk(&self, brokers: &[BrokerId]) -> bool {
         let is_full = |row: &BrokerStatusRow| row.exhausted.is_some() && brokers.contains(&BrokerId(row.id));
         self.statuses().await.iter().any(is_full)
     }
@@ -122,21 +122,21 @@ impl ChaosCluster {
     /// Waits until `more` additional records are acknowledged. Meanwhile, keeps adding `grant` records to the writers'
     /// rate limit budget, because writes with an unknown outcome use up budget without being acknowledged.
     pub(super) async fn wait_for_acks(&mut self, more: u64, grant: u64) -> Result<(), CliError> {
-        let before = self.shared.acknowledged.load(Ordering::Relaxed);
+        let before = self.workload.acked_records.load(Ordering::Relaxed);
         let (start, mut granted) = (Instant::now(), None);
-        while self.shared.acknowledged.load(Ordering::Relaxed) < before + more {
+        while self.workload.acked_records.load(Ordering::Relaxed) < before + more {
             if granted.is_none_or(|granted: Instant| granted.elapsed() > GRANT_INTERVAL) {
-                self.shared.limiter.grant(grant);
+                self.workload.limiter.grant(grant);
                 granted = Some(Instant::now());
             }
             if start.elapsed() > RECOVERY_TIMEOUT {
-                return Err(CliExitCode::Unhealthy.because(format!(
+                return Err(CliExitCode::Unhealthy.with_message(format!(
                     "the cluster did not resume writes within {} s after all faults were healed: fewer than {more} \
                      records were acknowledged",
                     RECOVERY_TIMEOUT.as_secs()
                 )));
             }
-            self.cluster.check()?;
+            self.cluster.check_running()?;
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -147,7 +147,7 @@ impl ChaosCluster {
     pub(super) async fn wait_for_convergence(&mut self) -> Result<u64, CliError> {
         let start = Instant::now();
         loop {
-            self.cluster.check()?;
+            self.cluster.check_running()?;
             let rows = self.statuses().await;
             if let Some(last) = agreed_leader(&rows).and_then(|leader| leader.last_index)
                 && rows.iter().all(|row| [row.last_index, row.commit, row.applied] == [Some(last); 3])
@@ -173,25 +173,25 @@ impl ChaosCluster {
     }
 
     /// Sends SIGTERM to one broker, and waits until it has exited cleanly.
-    pub(super) async fn stop_one(&mut self, id: BrokerId) -> Result<(), CliError> {
+    pub(super) async fn stop_broker(&mut self, id: BrokerId) -> Result<(), CliError> {
         self.cluster.signal(id, Signal::TERM)?;
         self.cluster.wait_for_clean_exit(id, STOPPING_TIMEOUT).await
     }
 
     async fn statuses(&self) -> Vec<BrokerStatusRow> {
-        cluster_status::fetch_rows(&self.client, &self.config.brokers, RESPONSE_TIMEOUT).await
+        cluster_status::fetch_status_rows(&self.client, &self.config.brokers, RESPONSE_TIMEOUT).await
     }
 }
 
 /// Returns the leader's status if every broker responds and follows it in the same term.
 fn agreed_leader(rows: &[BrokerStatusRow]) -> Option<&BrokerStatusRow> {
-    let leader = cluster_status::leader(rows).ok()?;
+    let leader = cluster_status::find_quorum_leader(rows).ok()?;
     let leader = rows.iter().find(|row| row.id == leader)?;
     rows.iter().all(|row| row.leader == Some(leader.id) && row.term == leader.term).then_some(leader)
 }
 
 fn recovery_failure(rows: &[BrokerStatusRow]) -> CliError {
-    CliExitCode::Unhealthy.because(format!(
+    CliExitCode::Unhealthy.with_message(format!(
         "the brokers did not recover within {} s after all faults were healed: {}",
         RECOVERY_TIMEOUT.as_secs(),
         describe_statuses(rows)

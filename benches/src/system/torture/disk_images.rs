@@ -24,7 +24,7 @@ use rustix::{
     io::Errno,
 };
 use sequor_cli::local_cluster::cluster::LocalCluster;
-use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot_error};
 use sequor_client::protocol::BrokerId;
 use tokio::process::Command;
 
@@ -42,9 +42,9 @@ const ALLOCATION_BYTES: std::ops::RangeInclusive<u64> = 4096..=1 << 30;
 #[derive(Debug)]
 struct BrokerDisk {
     broker: BrokerId,
-    image: PathBuf,
+    image_path: PathBuf,
     mount: PathBuf,
-    mounted: bool,
+    is_mounted: bool,
 }
 
 /// The disks of all brokers. They are unmounted on drop.
@@ -61,34 +61,39 @@ impl BrokerDisks {
     /// Fails if an image cannot be created or mounted, which needs root and loop devices.
     pub(super) async fn prepare(cluster: &mut LocalCluster) -> Result<Self, CliError> {
         let mut disks = Self { disks: Vec::new(), power_cuts: 0 };
-        for broker in cluster.ids() {
+        for broker in cluster.broker_ids() {
             let path_of = |name: &str| cluster.dir().join(format!("{name}-{broker}"));
-            let disk = BrokerDisk { broker, image: path_of("image"), mount: path_of("disk"), mounted: false };
-            let file = std::fs::File::create(&disk.image).and_then(|file| file.set_len(IMAGE_BYTES));
-            file.map_err(cannot("create a disk image"))?;
-            std::fs::create_dir(&disk.mount).map_err(cannot("create a directory"))?;
+            let disk = BrokerDisk {
+                broker,
+                image_path: path_of("image"),
+                mount: path_of("disk"),
+                is_mounted: false,
+            };
+            let file = std::fs::File::create(&disk.image_path).and_then(|file| file.set_len(IMAGE_BYTES));
+            file.map_err(cannot_error("create a disk image"))?;
+            std::fs::create_dir(&disk.mount).map_err(cannot_error("create a directory"))?;
             let format = ["-q", "-F", "-E", "lazy_itable_init=0,lazy_journal_init=0"];
-            run("mkfs.ext4", format.map(Path::new).into_iter().chain([&*disk.image])).await?;
+            run_program("mkfs.ext4", format.map(Path::new).into_iter().chain([&*disk.image_path])).await?;
             disks.disks.push(disk);
             let disk = disks.disks.last_mut().expect("it was just added");
             disk.mount().await?;
-            let (before, data) = (cluster.data(broker), disk.mount.join("data"));
-            run("cp", [Path::new("-a"), &before, &data]).await?;
+            let (before, data) = (cluster.data_dir(broker), disk.mount.join("data"));
+            run_program("cp", [Path::new("-a"), &before, &data]).await?;
             // The initial data was durable in its original location, so it must be durable here too.
-            run("sync", [Path::new("-f"), &data]).await?;
-            cluster.set(broker, "data", data.to_string_lossy());
+            run_program("sync", [Path::new("-f"), &data]).await?;
+            cluster.set_config_override(broker, "data", data.to_string_lossy());
         }
         Ok(disks)
     }
 
     /// Copies the images of paused brokers, which gives the state after a power loss. The brokers restart from the
     /// copies after they are killed and [`BrokerDisks::restore`] is called.
-    pub(super) async fn copy(&mut self, brokers: &[BrokerId]) -> Result<Vec<PathBuf>, CliError> {
+    pub(super) async fn copy_images(&mut self, brokers: &[BrokerId]) -> Result<Vec<PathBuf>, CliError> {
         let mut copies = Vec::new();
         for disk in self.disks.iter().filter(|disk| brokers.contains(&disk.broker)) {
             self.power_cuts += 1;
-            let copy = disk.image.with_file_name(format!("image-{}-{}", disk.broker, self.power_cuts));
-            disk.copy(&copy).await?;
+            let copy = disk.image_path.with_file_name(format!("image-{}-{}", disk.broker, self.power_cuts));
+            disk.copy_image(&copy).await?;
             copies.push(copy);
         }
         Ok(copies)
@@ -98,9 +103,11 @@ impl BrokerDisks {
     ///
     /// # Errors
     /// Fails if a filler file cannot be created or extended.
-    pub(super) fn fill(&self, brokers: &[BrokerId]) -> Result<(), CliError> {
+    pub(super) fn fill_to_capacity(&self, brokers: &[BrokerId]) -> Result<(), CliError> {
         let mut disks = self.disks.iter().filter(|disk| brokers.contains(&disk.broker));
-        disks.try_for_each(|disk| fill(&disk.mount.join(FILLER)).map_err(cannot("fill a disk")))
+        disks.try_for_each(|disk| {
+            allocate_remaining_space(&disk.mount.join(FILLER)).map_err(cannot_error("fill a disk"))
+        })
     }
 
     /// Removes the filler files from all disks.
@@ -120,7 +127,7 @@ impl BrokerDisks {
         let disks = self.disks.iter_mut().filter(|disk| brokers.contains(&disk.broker));
         for (disk, copy) in disks.zip(copies) {
             disk.unmount().await?;
-            std::fs::rename(copy, &disk.image).map_err(cannot("replace a disk image"))?;
+            std::fs::rename(copy, &disk.image_path).map_err(cannot_error("replace a disk image"))?;
             disk.mount().await?;
             // A power loss can bring back a filler file that was just removed.
             disk.remove_filler()?;
@@ -131,48 +138,49 @@ impl BrokerDisks {
 
 impl BrokerDisk {
     async fn mount(&mut self) -> Result<(), CliError> {
-        run("mount", [Path::new("-o"), Path::new("loop"), &self.image, &self.mount]).await?;
-        self.mounted = true;
+        run_program("mount", [Path::new("-o"), Path::new("loop"), &self.image_path, &self.mount]).await?;
+        self.is_mounted = true;
         Ok(())
     }
 
     async fn unmount(&mut self) -> Result<(), CliError> {
-        run("umount", [&*self.mount]).await?;
-        self.mounted = false;
+        run_program("umount", [&*self.mount]).await?;
+        self.is_mounted = false;
         Ok(())
     }
 
     fn remove_filler(&self) -> Result<(), CliError> {
         match std::fs::remove_file(self.mount.join(FILLER)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(cannot("remove the filler file")(error))
+                Err(cannot_error("remove the filler file")(error))
             }
             Ok(()) | Err(_) => Ok(()),
         }
     }
 
-    async fn copy(&self, to: &Path) -> Result<(), CliError> {
+    async fn copy_image(&self, to: &Path) -> Result<(), CliError> {
         for _ in 0..COPY_ATTEMPTS_MAX {
             let before = self.modified_at()?;
-            run("cp", [Path::new("--sparse=always"), &self.image, to]).await?;
+            run_program("cp", [Path::new("--sparse=always"), &self.image_path, to]).await?;
             if self.modified_at()? == before {
                 return Ok(());
             }
         }
-        let text = format!("the kernel wrote to {} during every attempt to copy it", self.image.display());
-        Err(CliExitCode::Error.because(text))
+        let text =
+            format!("the kernel wrote to {} during every attempt to copy it", self.image_path.display());
+        Err(CliExitCode::Error.with_message(text))
     }
 
     /// Returns the image's modification time.
     fn modified_at(&self) -> Result<SystemTime, CliError> {
-        let changed = std::fs::metadata(&self.image).and_then(|file| file.modified());
-        changed.map_err(cannot("read the metadata of a disk image"))
+        let changed = std::fs::metadata(&self.image_path).and_then(|file| file.modified());
+        changed.map_err(cannot_error("read the metadata of a disk image"))
     }
 }
 
 impl Drop for BrokerDisks {
     fn drop(&mut self) {
-        for disk in self.disks.iter().filter(|disk| disk.mounted) {
+        for disk in self.disks.iter().filter(|disk| disk.is_mounted) {
             // Unmount lazily, because a broker that is about to exit may still use the disk.
             let unmounted = std::process::Command::new("umount").arg("-l").arg(&disk.mount).status();
             if !unmounted.is_ok_and(|status| status.success()) {
@@ -183,7 +191,7 @@ impl Drop for BrokerDisks {
 }
 
 /// Allocates all remaining space to a file, in ever smaller chunks.
-fn fill(path: &Path) -> io::Result<()> {
+fn allocate_remaining_space(path: &Path) -> io::Result<()> {
     let file = std::fs::File::create(path)?;
     let (mut taken, mut chunk) = (0, *ALLOCATION_BYTES.end());
     while chunk >= *ALLOCATION_BYTES.start() {
@@ -198,16 +206,20 @@ fn fill(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-async fn run<'a>(program: &str, args: impl IntoIterator<Item = &'a Path>) -> Result<(), CliError> {
+async fn run_program<'a>(program: &str, args: impl IntoIterator<Item = &'a Path>) -> Result<(), CliError> {
     let args: Vec<_> = args.into_iter().collect();
     let mut command = Command::new(program);
     let ran = command.args(&args).stdin(Stdio::null()).kill_on_drop(true).output().await;
-    let output = ran.map_err(cannot("run a disk image tool"))?;
+    let output = ran.map_err(cannot_error("run a disk image tool"))?;
     if output.status.success() {
         return Ok(());
     }
     let words = args.iter().map(|arg| arg.to_string_lossy());
     let command = std::iter::once(program.into()).chain(words).collect::<Vec<_>>().join(" ");
     let stderr = String::from_utf8_lossy(&output.stderr);
-    Err(CliExitCode::Error.because(format!("{command} failed with {}: {}", output.status, stderr.trim_end())))
+    Err(CliExitCode::Error.with_message(format!(
+        "{command} failed with {}: {}",
+        output.status,
+        stderr.trim_end()
+    )))
 }

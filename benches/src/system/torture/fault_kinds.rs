@@ -83,7 +83,7 @@ impl Fault {
     /// Returns the reason why this fault is unavailable on this machine, if it is.
     pub(super) fn missing_requirement(self) -> Option<String> {
         match self {
-            Self::Power | Self::Full => missing_for_images(),
+            Self::Power | Self::Full => missing_disk_image_requirement(),
             Self::Sync => missing_tool("strace", "-V").or_else(missing_ptrace_permission),
             _ => None,
         }
@@ -97,7 +97,7 @@ impl fmt::Display for Fault {
     }
 }
 
-fn missing_for_images() -> Option<String> {
+fn missing_disk_image_requirement() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some("it needs root to mount disk images".into());
     }

@@ -16,7 +16,7 @@ use std::{
 };
 
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode, cannot},
+    exit_codes::{CliError, CliExitCode, cannot_error},
     terminal::sanitize::sanitize_path,
 };
 use sequor_sim::consistency_check::{HistoryCheckResult, HistoryChecker, HistoryEvent};
@@ -43,8 +43,8 @@ pub(super) struct HistoryWriter {
 #[derive(Debug)]
 struct HistoryWriterState {
     out: BufWriter<File>,
-    last_id: u64,
-    lines: u64,
+    last_operation_id: u64,
+    event_count: u64,
     /// Whether further events are discarded.
     is_closed: bool,
     /// The first write error. Nothing is written after it.
@@ -59,16 +59,21 @@ impl HistoryWriter {
     pub(super) fn create(path: &Path) -> Result<Self, CliError> {
         let file = File::create(path).map_err(file_error("create", path))?;
         let out = BufWriter::with_capacity(BUFFER_BYTES, file);
-        let inner =
-            Mutex::new(HistoryWriterState { out, last_id: 0, lines: 0, is_closed: false, write_error: None });
+        let inner = Mutex::new(HistoryWriterState {
+            out,
+            last_operation_id: 0,
+            event_count: 0,
+            is_closed: false,
+            write_error: None,
+        });
         Ok(Self { path: path.to_path_buf(), start: Instant::now(), inner })
     }
 
     /// Returns a new unique ID for an operation.
-    pub(super) fn next_id(&self) -> u64 {
+    pub(super) fn next_operation_id(&self) -> u64 {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        inner.last_id += 1;
-        inner.last_id
+        inner.last_operation_id += 1;
+        inner.last_operation_id
     }
 
     /// Records an event. A write error is reported later, by [`HistoryWriter::flush`].
@@ -77,7 +82,7 @@ impl HistoryWriter {
         if inner.is_closed {
             return;
         }
-        inner.lines += 1;
+        inner.event_count += 1;
         if inner.write_error.is_some() {
             return;
         }
@@ -89,8 +94,8 @@ impl HistoryWriter {
     }
 
     /// Returns the number of recorded events, including those that could not be written.
-    pub(super) fn lines(&self) -> u64 {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner).lines
+    pub(super) fn event_count(&self) -> u64 {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner).event_count
     }
 
     /// Flushes the history and discards all later events, such as those of clients that are still running.
@@ -121,7 +126,7 @@ impl HistoryWriter {
 /// # Errors
 /// Fails if the file cannot be read or parsed.
 pub(super) fn check(path: &Path) -> Result<HistoryCheckResult, CliError> {
-    Ok(read(path)?.finish())
+    Ok(load_into_checker(path)?.finish())
 }
 
 /// Reads the history of an unfinished run, and describes the first violation in it, if any. The final logs are unknown,
@@ -130,10 +135,10 @@ pub(super) fn check(path: &Path) -> Result<HistoryCheckResult, CliError> {
 /// # Errors
 /// Fails if the file cannot be read or parsed, as [`check`] does.
 pub(super) fn check_partial(path: &Path) -> Result<Option<String>, CliError> {
-    Ok(read(path)?.violation().map(ToString::to_string))
+    Ok(load_into_checker(path)?.first_violation().map(ToString::to_string))
 }
 
-fn read(path: &Path) -> Result<HistoryChecker, CliError> {
+fn load_into_checker(path: &Path) -> Result<HistoryChecker, CliError> {
     let file = File::open(path).map_err(file_error("open", path))?;
     let mut reader = BufReader::with_capacity(BUFFER_BYTES, file);
     let (mut checker, mut line, mut number) = (HistoryChecker::new(), String::new(), 0);
@@ -142,16 +147,16 @@ fn read(path: &Path) -> Result<HistoryChecker, CliError> {
         let parsed = serde_json::from_str::<HistoryLine<HistoryEvent>>(&line);
         let parsed = parsed.map_err(|error| {
             let text = format!("line {number} of {} is not a valid history event", sanitize_path(path));
-            CliExitCode::Usage.because(text).caused_by(&error)
+            CliExitCode::Usage.with_message(text).caused_by(&error)
         })?;
-        checker.push(&parsed.event);
+        checker.process_event(&parsed.event);
         line.clear();
     }
     Ok(checker)
 }
 
 fn file_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> CliError {
-    move |error| cannot(format_args!("{what} the history {}", sanitize_path(path)))(error)
+    move |error| cannot_error(format_args!("{what} the history {}", sanitize_path(path)))(error)
 }
 
 #[cfg(test)]
@@ -160,7 +165,7 @@ mod tests {
 
     use super::*;
 
-    fn run() -> BatchSummary {
+    fn sample_batch_summary() -> BatchSummary {
         BatchSummary {
             offset: 0,
             producer: "p\n\"".into(),
@@ -171,8 +176,8 @@ mod tests {
         }
     }
 
-    fn events() -> Vec<HistoryEvent> {
-        let BatchSummary { producer, epoch, first, count, digest, .. } = run();
+    fn sample_events() -> Vec<HistoryEvent> {
+        let BatchSummary { producer, epoch, first, count, digest, .. } = sample_batch_summary();
         let written = |id| HistoryEvent::Written {
             id,
             ranges: vec![OffsetRange { offset: 0, count: 2 }],
@@ -187,14 +192,14 @@ mod tests {
             HistoryEvent::EndResponse { id: 2, end: 2 },
             HistoryEvent::Committed { producer: producer.clone(), sequence: 1, offset: Some(1), epoch: None },
             HistoryEvent::Aborted { producer: producer.clone(), sequence: 5 },
-            HistoryEvent::Read { reader: 1, batch: run() },
-            HistoryEvent::LogBatch { broker: 1, batch: run() },
+            HistoryEvent::Read { reader: 1, batch: sample_batch_summary() },
+            HistoryEvent::LogBatch { broker: 1, batch: sample_batch_summary() },
             HistoryEvent::LogSkip { broker: 1, producer, first: 2, end: 6 },
             HistoryEvent::LogEnd { broker: 1, end: 2 },
         ]
     }
 
-    fn checked(events: &[HistoryEvent]) -> HistoryCheckResult {
+    fn check_events(events: &[HistoryEvent]) -> HistoryCheckResult {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history");
         let recorder = HistoryWriter::create(&path).unwrap();
@@ -206,8 +211,8 @@ mod tests {
     #[test]
     fn history_round_trips_through_the_file() {
         let mut direct = HistoryChecker::new();
-        events().iter().for_each(|event| direct.push(event));
-        let verdict = checked(&events());
+        sample_events().iter().for_each(|event| direct.process_event(event));
+        let verdict = check_events(&sample_events());
         assert!(verdict.is_ok(), "{verdict:?}");
         assert_eq!(verdict, direct.finish());
         assert_eq!((verdict.stats.log_records, verdict.stats.read, verdict.stats.ends), (2, 2, 1));
@@ -215,10 +220,10 @@ mod tests {
 
     #[test]
     fn missing_record_in_the_file_is_reported_as_a_loss() {
-        let mut events = events();
+        let mut events = sample_events();
         events.remove(9);
         events[10] = HistoryEvent::LogEnd { broker: 1, end: 0 };
-        let verdict = checked(&events);
+        let verdict = check_events(&events);
         assert!(verdict.violations.iter().any(GuaranteeViolation::is_loss), "{verdict:?}");
     }
 
@@ -228,11 +233,11 @@ mod tests {
         let path = dir.path().join("history");
         let contradiction = |last: HistoryEvent| {
             let recorder = HistoryWriter::create(&path).unwrap();
-            events().iter().take(6).chain([&last]).for_each(|event| recorder.record(event));
+            sample_events().iter().take(6).chain([&last]).for_each(|event| recorder.record(event));
             recorder.close().unwrap();
-            let lines = recorder.lines();
+            let lines = recorder.event_count();
             recorder.record(&HistoryEvent::EndQuery { id: 9 });
-            assert_eq!(recorder.lines(), lines, "a closed recorder discards events");
+            assert_eq!(recorder.event_count(), lines, "a closed recorder discards events");
             check_partial(&path).unwrap()
         };
         assert_eq!(contradiction(HistoryEvent::EndQuery { id: 3 }), None);

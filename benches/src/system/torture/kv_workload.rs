@@ -47,7 +47,7 @@ async fn send_random_request(
     seen: &mut BTreeMap<String, String>,
 ) -> Result<(), KvError> {
     let (id, record) =
-        (shared.recorder.next_id(), |event| shared.recorder.record(&HistoryEvent::Keys(event)));
+        (shared.recorder.next_operation_id(), |event| shared.recorder.record(&HistoryEvent::Keys(event)));
     if random.random_ratio(1, 4) {
         record(KvHistoryEvent::Request { id, request: KvHistoryRequest::read_all(None) });
         let read = kv.range(RangeQuery::new(KeyRange::prefix(KEYS_PREFIX))).await?;
@@ -61,9 +61,9 @@ async fn send_random_request(
         record(KvHistoryEvent::from_range_response(id, None, &read));
         return Ok(());
     }
-    let request = KvHistoryRequest::draw(id, seen, |per_mille| random.random_range(0..1000) < per_mille);
+    let request = KvHistoryRequest::random(id, seen, |per_mille| random.random_range(0..1000) < per_mille);
     record(KvHistoryEvent::Request { id, request: request.clone() });
-    match kv.transact(request.transaction()).await {
+    match kv.transact(request.to_transaction()).await {
         Ok(response) => record(KvHistoryEvent::from_txn_response(id, &response)),
         Err(error) if error.outcome().is_unknown() => return Err(error),
         Err(error) => {
@@ -75,14 +75,14 @@ async fn send_random_request(
 }
 
 /// Watches the workload's keys until the rate limiter is stopped.
-pub(super) async fn watch(config: Config, shared: Arc<WorkloadState>) {
+pub(super) async fn run_watcher(config: Config, shared: Arc<WorkloadState>) {
     let record = |event| shared.recorder.record(&HistoryEvent::Keys(event));
     while !shared.limiter.is_stopped() {
         let Ok(client) = Client::connect(&config).await else {
             sleep(RECONNECT_BACKOFF).await;
             continue;
         };
-        let watcher = shared.recorder.next_id();
+        let watcher = shared.recorder.next_operation_id();
         record(KvHistoryEvent::WatchStarted { watcher, from: None });
         let keys = WatchQuery::new(KeyRange::prefix(KEYS_PREFIX)).with_snapshot();
         if let Ok(mut watching) = client.kv().watch(keys).await {
@@ -91,7 +91,7 @@ pub(super) async fn watch(config: Config, shared: Arc<WorkloadState>) {
                     Err(_) => {}
                     Ok(Ok(WatchEvent::Reset)) => record(KvHistoryEvent::WatchReset { watcher }),
                     Ok(Ok(WatchEvent::Changed(change))) => {
-                        record(KvHistoryEvent::changed(watcher, &change.current));
+                        record(KvHistoryEvent::from_watched_change(watcher, &change.current));
                     }
                     Ok(Ok(WatchEvent::Progress(revision))) => {
                         record(KvHistoryEvent::WatchProgress { watcher, revision: revision.0 });

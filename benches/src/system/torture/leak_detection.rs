@@ -65,9 +65,9 @@ impl ProcessResourceUsage {
     ///
     /// # Errors
     /// Fails if a limit is exceeded, which indicates a leak.
-    pub(super) fn check(&self, id: BrokerId, data: &Path, producers: u64) -> Result<(), CliError> {
+    pub(super) fn check_limits(&self, id: BrokerId, data: &Path, producers: u64) -> Result<(), CliError> {
         let memory_max = MEMORY_BYTES_MAX + producers * PRODUCER_BUFFER_BYTES_MAX;
-        let files_max = OTHER_FILES_MAX + entries(data).unwrap_or_default();
+        let files_max = OTHER_FILES_MAX + count_dir_entries(data).unwrap_or_default();
         [
             ("open files", self.open_files, files_max),
             ("threads", self.threads, THREADS_MAX),
@@ -76,7 +76,7 @@ impl ProcessResourceUsage {
         .into_iter()
         .try_for_each(|(what, held, bound)| match held <= bound {
             true => Ok(()),
-            false => Err(CliExitCode::Unhealthy.because(format!(
+            false => Err(CliExitCode::Unhealthy.with_message(format!(
                 "broker {id} holds {} {what} while the cluster is healthy, but the limit is {}: this is probably \
                  a leak; rerun with the same --seed and inspect the broker's process in /proc",
                 format_thousands(held),
@@ -95,7 +95,7 @@ impl fmt::Display for ProcessResourceUsage {
 }
 
 /// Returns the number of entries in a directory, or `None` if it cannot be read.
-fn entries(dir: &Path) -> Option<u64> {
+fn count_dir_entries(dir: &Path) -> Option<u64> {
     Some(fs::read_dir(dir).ok()?.count() as u64)
 }
 
@@ -124,14 +124,14 @@ mod tests {
     fn exceeding_a_limit_is_reported_as_a_leak() {
         let dir = tempfile::tempdir().unwrap();
         let error_of = |footprint: ProcessResourceUsage| {
-            footprint.check(BrokerId(2), dir.path(), 0).map_err(|error| error.to_string()).unwrap_err()
+            footprint.check_limits(BrokerId(2), dir.path(), 0).map_err(|error| error.to_string()).unwrap_err()
         };
         let at_limit = ProcessResourceUsage {
             open_files: OTHER_FILES_MAX,
             threads: THREADS_MAX,
             memory_bytes: MEMORY_BYTES_MAX,
         };
-        at_limit.check(BrokerId(2), dir.path(), 0).unwrap();
+        at_limit.check_limits(BrokerId(2), dir.path(), 0).unwrap();
         assert_eq!(at_limit.fieldwise_max(ProcessResourceUsage::default()), at_limit);
         let more = ProcessResourceUsage { open_files: OTHER_FILES_MAX + 1, ..at_limit };
         assert!(
@@ -143,9 +143,9 @@ mod tests {
         assert!(error_of(more_threads).contains("17 threads"), "{}", error_of(more_threads));
         let more_memory = ProcessResourceUsage { memory_bytes: MEMORY_BYTES_MAX + 1, ..at_limit };
         assert!(error_of(more_memory).contains("bytes of memory"), "{}", error_of(more_memory));
-        more_memory.check(BrokerId(2), dir.path(), 1).unwrap();
+        more_memory.check_limits(BrokerId(2), dir.path(), 1).unwrap();
         // The broker keeps each log segment open, so each raises the limit by one.
         File::create(dir.path().join("segment-1")).unwrap();
-        more.check(BrokerId(2), dir.path(), 0).unwrap();
+        more.check_limits(BrokerId(2), dir.path(), 0).unwrap();
     }
 }

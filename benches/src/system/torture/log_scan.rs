@@ -11,7 +11,7 @@ use std::{convert::Infallible, path::Path};
 
 use sequor_cli::broker_errors::to_failure;
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode, cannot},
+    exit_codes::{CliError, CliExitCode, cannot_error},
     terminal::sanitize::sanitize_path,
 };
 use sequor_client::{
@@ -38,24 +38,26 @@ pub(super) fn scan_log(
 ) -> Result<(), CliError> {
     let dir = sanitize_path(path);
     let disk = ReadOnlyDisk::open(path).map_err(to_failure)?;
-    let inspection = inspect(&disk).map_err(cannot(format_args!("inspect {dir}")))?;
+    let inspection = inspect(&disk).map_err(cannot_error(format_args!("inspect {dir}")))?;
     let corrupt = |CorruptionDetails { file, offset, expected, found }: CorruptionDetails| {
         let what = format!("{file} at {offset}: expected {expected}, found {found}");
-        CliExitCode::Error.because(format!("{dir} is corrupt: {what}"))
+        CliExitCode::Error.with_message(format!("{dir} is corrupt: {what}"))
     };
-    if let Some(damage) = inspection.findings().listed().first() {
+    if let Some(damage) = inspection.findings().first_findings().first() {
         return Err(corrupt(damage.clone()));
     }
-    let commit = committed.max(inspection.commit());
+    let commit = committed.max(inspection.commit_index());
     let mut state = StateMachine::new(&load_initial_config(&disk).ok_or_else(|| {
-        CliExitCode::Error.because(format!(
+        CliExitCode::Error.with_message(format!(
             "cannot read the cluster's initial state in {dir}: run `sequor wal verify` for details"
         ))
     })?);
     let mut reading = LogEventConverter::new(broker.0);
     for item in inspection.iter_raw(0) {
         let entry = match item.map_err(corrupt)? {
-            RawLogItem::Entry(walked) if !walked.hidden && walked.entry.index <= commit => walked.entry,
+            RawLogItem::Entry(walked) if !walked.is_hidden_by_truncation && walked.entry.index <= commit => {
+                walked.entry
+            }
             _ => continue,
         };
         if entry.data.is_empty() {
@@ -63,11 +65,13 @@ pub(super) fn scan_log(
         }
         let index = entry.index;
         let unreadable = |error| {
-            CliExitCode::Error.because(format!("entry {index} in {dir} cannot be read")).caused_by(&error)
+            CliExitCode::Error
+                .with_message(format!("entry {index} in {dir} cannot be read"))
+                .caused_by(&error)
         };
-        let effects = EntryEffectIter::open(entry.data).map_err(unreadable)?;
+        let effects = EntryEffectIter::from_entry_data(entry.data).map_err(unreadable)?;
         if !state.begin_entry(index, effects.header.log_time_ms, effects.header.wall_ms) {
-            return Err(CliExitCode::Error.because(format!(
+            return Err(CliExitCode::Error.with_message(format!(
                 "broker {broker}: entry {index} in {dir} has an earlier log time than the previous entry"
             )));
         }
@@ -79,7 +83,7 @@ pub(super) fn scan_log(
                 let text = format!(
                     "broker {broker}: entry {index} in {dir} violates an invariant; inspect it with `sequor wal dump`"
                 );
-                CliExitCode::Error.because(text).caused_by(&error)
+                CliExitCode::Error.with_message(text).caused_by(&error)
             };
             state.apply(&effect).map_err(invalid)?;
             let read =
@@ -104,7 +108,7 @@ fn batch_summary(producer: &str, offset: Offset, batch: &Batch) -> BatchSummary 
         producer: producer.to_owned(),
         epoch: batch.epoch().0,
         first: batch.first_sequence().0,
-        count: batch.count(),
+        count: batch.record_count(),
         digest: digest(producer, batch, 0),
     }
 }

@@ -74,7 +74,7 @@ pub(crate) async fn run(args: TortureArgs, global: &GlobalArgs) -> Result<(), Cl
         return print_report(&ChaosTestReport::new(None, &verdict), args.output);
     }
     if args.kills.is_some() && !requested_faults(&args.faults).contains(&Fault::Leader) {
-        return Err(CliExitCode::Usage.because("--kills needs the fault `leader`: add it to --faults"));
+        return Err(CliExitCode::Usage.with_message("--kills needs the fault `leader`: add it to --faults"));
     }
     let mut signals = ShutdownSignalListener::listen()?;
     // A signal drops an unfinished run, which stops and removes its cluster.
@@ -83,17 +83,17 @@ pub(crate) async fn run(args: TortureArgs, global: &GlobalArgs) -> Result<(), Cl
 
 fn print_report(report: &ChaosTestReport<'_>, format: OutputFormat) -> Result<(), CliError> {
     buffered_stdout::print_best_effort(&match format {
-        OutputFormat::Table => report.text(),
-        OutputFormat::Json => report.json(),
+        OutputFormat::Table => report.to_text(),
+        OutputFormat::Json => report.to_json(),
     })?;
-    report.verdict()
+    report.to_exit_result()
 }
 
 async fn run_test(args: TortureArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let (faults, skipped) = available_faults(&args.faults);
     if faults.is_empty() {
         let each: Vec<_> = skipped.iter().map(|(fault, reason)| format!("`{fault}`: {reason}")).collect();
-        return Err(CliExitCode::Usage.because(format!(
+        return Err(CliExitCode::Usage.with_message(format!(
             "none of the faults in --faults is available on this machine ({}): meet the requirement, or choose \
              another fault",
             each.join("; ")

@@ -17,7 +17,7 @@ use sequor_cli::local_cluster::{
     cluster::POLL_INTERVAL,
     network_emulator::{LinkConditions, LinkEnd},
 };
-use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot_error};
 use sequor_client::protocol::BrokerId;
 use tokio::{process::Command, time::sleep};
 
@@ -43,7 +43,7 @@ const SYNC_ERROR_TEXT: &str = "Input/output error";
 /// Injects faults, and keeps statistics about them.
 #[derive(Debug, Default)]
 pub(super) struct Nemesis {
-    pub(super) counts: BTreeMap<Fault, u64>,
+    pub(super) injection_counts: BTreeMap<Fault, u64>,
     /// The longest time from healing a fault until all brokers had recovered.
     pub(super) slowest_recovery: Duration,
 }
@@ -61,38 +61,38 @@ impl Nemesis {
     ) -> Result<(), CliError> {
         if bad_network {
             let bad = degraded_conditions(chaos);
-            chaos.proxy.set_all(bad);
+            chaos.proxy.set_all_link_conditions(bad);
             chaos.record_fault(format!("the network is degraded: {bad:?}"));
         }
         match fault {
             Fault::Leader => {
-                let leader = chaos.leader().await?;
-                kill(chaos, &[leader]).await?;
+                let leader = chaos.wait_for_leader().await?;
+                kill_and_restart(chaos, &[leader]).await?;
             }
             Fault::Broker => {
                 let broker = chaos.random_broker();
-                kill(chaos, &[broker]).await?;
+                kill_and_restart(chaos, &[broker]).await?;
             }
             Fault::Cluster => {
                 let all = chaos.shuffled_brokers();
-                kill(chaos, &all).await?;
+                kill_and_restart(chaos, &all).await?;
             }
-            Fault::Pause => pause(chaos).await?,
+            Fault::Pause => pause_broker(chaos).await?,
             Fault::Restart => {
                 let broker = chaos.random_broker();
                 chaos.record_fault(format!("SIGTERM to broker {broker}"));
-                chaos.stop_one(broker).await?;
+                chaos.stop_broker(broker).await?;
                 chaos.cluster.launch(broker)?;
             }
-            Fault::Partition => partition(chaos).await?,
-            Fault::OneWay => one_way(chaos).await?,
+            Fault::Partition => partition_network(chaos).await?,
+            Fault::OneWay => cut_links_one_way(chaos).await?,
             Fault::Network => {
                 let (bad, time) = (degraded_conditions(chaos), chaos.random_duration(NETWORK_MS));
-                chaos.proxy.set_all(bad);
+                chaos.proxy.set_all_link_conditions(bad);
                 chaos.record_fault(format!("the network is degraded for {time:?}: {bad:?}"));
                 sleep(time).await;
             }
-            Fault::Power => power(chaos).await?,
+            Fault::Power => simulate_power_loss(chaos).await?,
             Fault::Full => {
                 if !fill_disks(chaos).await? {
                     chaos.record_fault("too little was written for a broker to notice the full disk");
@@ -101,7 +101,7 @@ impl Nemesis {
             }
             Fault::Sync => fail_fsync(chaos).await?,
         }
-        *self.counts.entry(fault).or_default() += 1;
+        *self.injection_counts.entry(fault).or_default() += 1;
         chaos.record_fault(format!("{fault} is over"));
         let healed = Instant::now();
         chaos.heal().await?;
@@ -110,7 +110,7 @@ impl Nemesis {
     }
 
     /// Runs a round without any fault.
-    pub(super) async fn quiet_round(&self, chaos: &mut ChaosCluster) -> Result<(), CliError> {
+    pub(super) async fn run_fault_free_round(&self, chaos: &mut ChaosCluster) -> Result<(), CliError> {
         let time = chaos.random_duration(QUIET_MS);
         sleep(time).await;
         // Without a fault, writes must make progress.
@@ -119,8 +119,8 @@ impl Nemesis {
 }
 
 /// Kills brokers simultaneously, and restarts them one at a time.
-async fn kill(chaos: &mut ChaosCluster, brokers: &[BrokerId]) -> Result<(), CliError> {
-    chaos.record_fault(format!("SIGKILL to {}", list(brokers)));
+async fn kill_and_restart(chaos: &mut ChaosCluster, brokers: &[BrokerId]) -> Result<(), CliError> {
+    chaos.record_fault(format!("SIGKILL to {}", format_broker_list(brokers)));
     chaos.cluster.kill_all(brokers)?;
     for broker in brokers {
         let time = chaos.random_duration(DOWNTIME_MS);
@@ -130,8 +130,9 @@ async fn kill(chaos: &mut ChaosCluster, brokers: &[BrokerId]) -> Result<(), CliE
     Ok(())
 }
 
-async fn pause(chaos: &mut ChaosCluster) -> Result<(), CliError> {
-    let broker = if chaos.rng.random_ratio(1, 2) { chaos.leader().await? } else { chaos.random_broker() };
+async fn pause_broker(chaos: &mut ChaosCluster) -> Result<(), CliError> {
+    let broker =
+        if chaos.rng.random_ratio(1, 2) { chaos.wait_for_leader().await? } else { chaos.random_broker() };
     let time = chaos.random_duration(PAUSE_MS);
     chaos.record_fault(format!("SIGSTOP to broker {broker} for {time:?}"));
     chaos.cluster.signal(broker, Signal::STOP)?;
@@ -141,11 +142,11 @@ async fn pause(chaos: &mut ChaosCluster) -> Result<(), CliError> {
 }
 
 /// Partitions at least one broker, but not all, from the rest.
-async fn partition(chaos: &mut ChaosCluster) -> Result<(), CliError> {
+async fn partition_network(chaos: &mut ChaosCluster) -> Result<(), CliError> {
     let mut brokers = chaos.shuffled_brokers();
     if chaos.rng.random_ratio(1, 2) {
         // Isolating the leader is the most important case.
-        let leader = chaos.leader().await?;
+        let leader = chaos.wait_for_leader().await?;
         brokers = vec![leader];
     } else {
         let max = brokers.len() - 1;
@@ -153,14 +154,14 @@ async fn partition(chaos: &mut ChaosCluster) -> Result<(), CliError> {
     }
     let (with_clients, time) = (chaos.rng.random_ratio(1, 3), chaos.random_duration(NETWORK_MS));
     let cut_from = if with_clients { "the other brokers and the clients" } else { "the other brokers" };
-    chaos.record_fault(format!("{} partitioned from {cut_from} for {time:?}", list(&brokers)));
+    chaos.record_fault(format!("{} partitioned from {cut_from} for {time:?}", format_broker_list(&brokers)));
     let others: Vec<_> =
         chaos.brokers().into_iter().filter(|id| !brokers.contains(id)).map(LinkEnd::Broker).collect();
     let others: Vec<_> = others.into_iter().chain(with_clients.then_some(LinkEnd::Clients)).collect();
     for broker in brokers.into_iter().map(LinkEnd::Broker) {
         for other in &others {
-            chaos.proxy.set(broker, *other, LinkConditions::CUT);
-            chaos.proxy.set(*other, broker, LinkConditions::CUT);
+            chaos.proxy.set_link_conditions(broker, *other, LinkConditions::CUT);
+            chaos.proxy.set_link_conditions(*other, broker, LinkConditions::CUT);
         }
     }
     sleep(time).await;
@@ -168,8 +169,9 @@ async fn partition(chaos: &mut ChaosCluster) -> Result<(), CliError> {
 }
 
 /// Cuts some links of one broker in one direction.
-async fn one_way(chaos: &mut ChaosCluster) -> Result<(), CliError> {
-    let broker = if chaos.rng.random_ratio(1, 2) { chaos.leader().await? } else { chaos.random_broker() };
+async fn cut_links_one_way(chaos: &mut ChaosCluster) -> Result<(), CliError> {
+    let broker =
+        if chaos.rng.random_ratio(1, 2) { chaos.wait_for_leader().await? } else { chaos.random_broker() };
     let (outbound, time) = (chaos.rng.random_ratio(1, 2), chaos.random_duration(NETWORK_MS));
     let others =
         chaos.brokers().into_iter().filter(|id| *id != broker).map(LinkEnd::Broker).chain([LinkEnd::Clients]);
@@ -179,7 +181,7 @@ async fn one_way(chaos: &mut ChaosCluster) -> Result<(), CliError> {
     for other in unreachable {
         let (from, to) =
             if outbound { (LinkEnd::Broker(broker), other) } else { (other, LinkEnd::Broker(broker)) };
-        chaos.proxy.set(from, to, LinkConditions::CUT);
+        chaos.proxy.set_link_conditions(from, to, LinkConditions::CUT);
     }
     sleep(time).await;
     Ok(())
@@ -206,10 +208,10 @@ fn degraded_conditions(chaos: &mut ChaosCluster) -> LinkConditions {
 }
 
 /// Simulates a power loss on one broker or on all. Each restarts from what was on its disk at that instant.
-async fn power(chaos: &mut ChaosCluster) -> Result<(), CliError> {
+async fn simulate_power_loss(chaos: &mut ChaosCluster) -> Result<(), CliError> {
     let all = chaos.shuffled_brokers();
     let brokers = if chaos.rng.random_ratio(1, 2) { all } else { all[..1].to_vec() };
-    chaos.record_fault(format!("power cut of {}", list(&brokers)));
+    chaos.record_fault(format!("power cut of {}", format_broker_list(&brokers)));
     for broker in &brokers {
         chaos.cluster.signal(*broker, Signal::STOP)?;
     }
@@ -232,13 +234,13 @@ async fn copy_disks(
 ) -> Result<Vec<std::path::PathBuf>, CliError> {
     sleep(freeze).await;
     match &mut chaos.disks {
-        Some(disks) => BrokerDisks::copy(disks, &in_order(brokers)).await,
+        Some(disks) => BrokerDisks::copy_images(disks, &sorted_by_id(brokers)).await,
         None => Ok(Vec::new()),
     }
 }
 
 /// Sorts brokers by ID, which is the order of their disks.
-fn in_order(brokers: &[BrokerId]) -> Vec<BrokerId> {
+fn sorted_by_id(brokers: &[BrokerId]) -> Vec<BrokerId> {
     let mut brokers = brokers.to_vec();
     brokers.sort_unstable();
     brokers
@@ -247,21 +249,21 @@ fn in_order(brokers: &[BrokerId]) -> Vec<BrokerId> {
 /// Fills the disk of the leader, or of all brokers, and keeps it full until a while after a broker reports a full disk.
 /// Returns whether any broker reported one.
 async fn fill_disks(chaos: &mut ChaosCluster) -> Result<bool, CliError> {
-    let leader = chaos.leader().await?;
+    let leader = chaos.wait_for_leader().await?;
     let brokers = if chaos.rng.random_ratio(1, 2) { chaos.brokers() } else { vec![leader] };
     let time = chaos.random_duration(FULL_MS);
     let Some(disks) = &chaos.disks else { return Ok(false) };
-    chaos.record_fault(format!("the disks of {} are full", list(&brokers)));
-    disks.fill(&brokers)?;
-    let acknowledged = |chaos: &ChaosCluster| chaos.shared.acknowledged.load(Ordering::Relaxed);
+    chaos.record_fault(format!("the disks of {} are full", format_broker_list(&brokers)));
+    disks.fill_to_capacity(&brokers)?;
+    let acknowledged = |chaos: &ChaosCluster| chaos.workload.acked_records.load(Ordering::Relaxed);
     let (mut noticed, mut written, mut since) = (false, acknowledged(chaos), Instant::now());
     while !noticed && since.elapsed() < FULL_TIMEOUT {
         if acknowledged(chaos) > written {
             (written, since) = (acknowledged(chaos), Instant::now());
         }
-        chaos.cluster.check()?;
-        chaos.shared.limiter.grant(FULL_GRANT);
-        noticed = chaos.is_full(&brokers).await;
+        chaos.cluster.check_running()?;
+        chaos.workload.limiter.grant(FULL_GRANT);
+        noticed = chaos.has_full_disk(&brokers).await;
         sleep(POLL_INTERVAL).await;
     }
     if noticed {
@@ -287,21 +289,21 @@ async fn fail_fsync(chaos: &mut ChaosCluster) -> Result<(), CliError> {
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .spawn()
-        .map_err(cannot("run strace"))?;
+        .map_err(cannot_error("run strace"))?;
     let ended = chaos.cluster.wait_for_exit(id, SYNC_TIMEOUT).await?;
     if ended.is_none()
         && let Ok(Some(status)) = strace.try_wait()
     {
-        return Err(CliExitCode::Error.because(format!(
+        return Err(CliExitCode::Error.with_message(format!(
             "strace exited ({status}) before it could fail a sync of broker {id}: check that it has ptrace permission"
         )));
     }
     // strace exits with its tracee. If the broker is still running, stop injecting failures.
     let _ended = strace.kill().await;
-    let last = chaos.cluster.last_lines(id);
+    let last = chaos.cluster.last_log_lines(id);
     let misbehaved = |behaviour: &str| {
         let text = format!("a sync of broker {id} failed, and {behaviour}; its log ends with:\n{last}");
-        Err(CliExitCode::Error.because(text))
+        Err(CliExitCode::Error.with_message(text))
     };
     match ended {
         None => return misbehaved("the broker kept running"),
@@ -313,7 +315,7 @@ async fn fail_fsync(chaos: &mut ChaosCluster) -> Result<(), CliError> {
     Ok(())
 }
 
-fn list(brokers: &[BrokerId]) -> String {
+fn format_broker_list(brokers: &[BrokerId]) -> String {
     let ids: Vec<_> = brokers.iter().map(ToString::to_string).collect();
     let noun = if ids.len() == 1 { "broker" } else { "brokers" };
     format!("{noun} {}", ids.join(", "))

@@ -20,9 +20,9 @@ impl ProgressReporter {
         Self(Some(ProgressBar::new(1000).with_style(style)))
     }
 
-    pub(super) fn set(&self, goal: &StopCondition, progress: &RunProgress) {
+    pub(super) fn set_progress(&self, goal: &StopCondition, progress: &RunProgress) {
         if let Some(bar) = &self.0 {
-            bar.set_position(goal.per_mille(progress));
+            bar.set_position(goal.progress_per_mille(progress));
             bar.set_message(describe(progress));
         }
     }
@@ -54,6 +54,11 @@ pub(super) fn print_line(message: &str) {
 }
 
 fn describe(progress: &RunProgress) -> String {
-    let RunProgress { time, kills, records } = progress;
-    format!("{} s, {}, {}", time.as_secs(), format_count(*kills, "kill"), format_count(*records, "record"))
+    let RunProgress { elapsed, leader_kills, acked_records } = progress;
+    format!(
+        "{} s, {}, {}",
+        elapsed.as_secs(),
+        format_count(*leader_kills, "kill"),
+        format_count(*acked_records, "record")
+    )
 }

@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads the log from offset 0 up to the final end offset, which is sent on `until` when the run ends. `reader` is this
 /// reader's ID in the history.
-pub(super) async fn read(
+pub(super) async fn run_reader(
     reader: u64,
     config: Config,
     shared: Arc<WorkloadState>,
@@ -46,14 +46,14 @@ pub(super) async fn read(
             continue;
         };
         if let Ok(mut tail) = client.tail(position).await {
-            let result = follow(reader, &mut tail, &shared, &until).await;
+            let result = follow_tail(reader, &mut tail, &shared, &until).await;
             position = tail.position();
             if let Some(source) = result.err().and_then(as_violation) {
                 let text = format!(
                     "reader {reader} read the log up to offset {position}, and then received a response that \
                      violates a guarantee"
                 );
-                return Err(CliExitCode::Error.because(text).caused_by(&source));
+                return Err(CliExitCode::Error.with_message(text).caused_by(&source));
             }
         }
         client.close_without_flush().await;
@@ -74,7 +74,7 @@ fn as_violation(result: TailError) -> Option<SubscriptionFailure> {
     violates.then_some(failure)
 }
 
-async fn follow(
+async fn follow_tail(
     reader: u64,
     tail: &mut Tail,
     shared: &WorkloadState,
@@ -95,7 +95,7 @@ fn batch_summary(read: &TailBatch) -> BatchSummary {
         producer: producer.to_string(),
         epoch: batch.epoch().0,
         first: batch.first_sequence().0 + u64::from(*skip),
-        count: batch.count() - skip,
+        count: batch.record_count() - skip,
         digest: log_scan::digest(producer, batch, *skip),
     }
 }
@@ -108,7 +108,7 @@ pub(super) async fn poll_end_offset(config: Config, shared: Arc<WorkloadState>) 
             continue;
         };
         while !shared.limiter.is_stopped() {
-            let id = shared.recorder.next_id();
+            let id = shared.recorder.next_operation_id();
             shared.recorder.record(&HistoryEvent::EndQuery { id });
             let Ok(end) = client.end().await else { break };
             shared.recorder.record(&HistoryEvent::EndResponse { id, end: end.end.0 });

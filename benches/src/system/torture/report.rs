@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use sequor_cli::local_cluster::network_emulator::TrafficStats;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    terminal::humanize::{format_count, format_thousands, time},
+    terminal::humanize::{format_count, format_elapsed, format_thousands},
 };
 use sequor_sim::consistency_check::{HistoryCheckResult, HistoryStats};
 use serde::Serialize;
@@ -61,12 +61,12 @@ impl<'a> ChaosTestReport<'a> {
     }
 
     /// Formats the report as one JSON object.
-    pub(super) fn json(&self) -> String {
+    pub(super) fn to_json(&self) -> String {
         serde_json::to_string(self).expect("the report serializes to JSON") + "\n"
     }
 
     /// Formats the report as text.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn to_text(&self) -> String {
         let mut text = String::new();
         let mut row = |label: &str, what: String| text += &format!("  {label:LABEL_WIDTH$}  {what}\n");
         if let Some(summary) = self.done {
@@ -88,11 +88,13 @@ impl<'a> ChaosTestReport<'a> {
     ///
     /// # Errors
     /// Fails if a guarantee was violated.
-    pub(super) fn verdict(&self) -> Result<(), CliError> {
+    pub(super) fn to_exit_result(&self) -> Result<(), CliError> {
         match self.violation_messages.first() {
             None => Ok(()),
-            Some(first) => Err(CliExitCode::Error
-                .because(format!("the checker found {} violations; the first: {first}", self.violations))),
+            Some(first) => Err(CliExitCode::Error.with_message(format!(
+                "the checker found {} violations; the first: {first}",
+                self.violations
+            ))),
         }
     }
 }
@@ -100,7 +102,7 @@ impl<'a> ChaosTestReport<'a> {
 fn write_summary(summary: &RunSummary, row: &mut impl FnMut(&str, String)) {
     let RunSummary { seed, brokers, producers, .. } = summary;
     row("cluster", format!("{brokers} brokers, {producers} producers, seed {seed}"));
-    row("time", time(Duration::from_secs_f64(summary.seconds)));
+    row("time", format_elapsed(Duration::from_secs_f64(summary.seconds)));
     for (fault, times) in &summary.faults {
         row("fault", format!("{fault} {} times", format_thousands(*times)));
     }
@@ -157,15 +159,15 @@ fn write_history_stats(seen: &HistoryStats, row: &mut impl FnMut(&str, String)) 
 mod tests {
     use super::*;
 
-    fn verdict(seen: HistoryStats) -> HistoryCheckResult {
+    fn passing_result(seen: HistoryStats) -> HistoryCheckResult {
         HistoryCheckResult { stats: seen, violations: Vec::new(), violation_count: 0 }
     }
 
     #[test]
     fn uncompared_batches_are_reported() {
         let text_for = |incomparable| {
-            let verdict = verdict(HistoryStats { incomparable, ..HistoryStats::default() });
-            ChaosTestReport::new(None, &verdict).text()
+            let verdict = passing_result(HistoryStats { incomparable, ..HistoryStats::default() });
+            ChaosTestReport::new(None, &verdict).to_text()
         };
         assert!(!text_for(0).contains("not compared"), "{}", text_for(0));
         assert!(text_for(1234).contains("  not compared      1,234 batches of it: "), "{}", text_for(1234));

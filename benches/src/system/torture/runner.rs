@@ -86,26 +86,30 @@ impl ChaosTest {
         let listen = free_addresses(args.brokers)?;
         let proxy = UdpProxy::start(&listen, rng.next_u64())?;
         let mut cluster = LocalCluster::create(&work_dir.path().join(CLUSTER), proxy.frontends())?;
-        for (id, address) in cluster.ids().into_iter().zip(&listen) {
-            cluster.set(id, "listen", address.to_string());
-            cluster.set(id, "segment_bytes", SEGMENT_BYTES.to_string());
+        for (id, address) in cluster.broker_ids().into_iter().zip(&listen) {
+            cluster.set_config_override(id, "listen", address.to_string());
+            cluster.set_config_override(id, "segment_bytes", SEGMENT_BYTES.to_string());
         }
         let disks = match faults.iter().any(|fault| fault.needs_disks()) {
             true => Some(BrokerDisks::prepare(&mut cluster).await?),
             false => None,
         };
-        let mut config = Config::load(cluster.context())?;
+        let mut config = Config::load(cluster.context_path())?;
         config.request_timeout = global.request_timeout.get()?;
-        let shared = Arc::new(WorkloadState {
+        let workload = Arc::new(WorkloadState {
             recorder: HistoryWriter::create(history)?,
             limiter: RateLimiter::new(records_per_round.is_none().then_some(args.rate)),
-            acknowledged: AtomicU64::new(0),
-            crashes: AtomicU64::new(0),
+            acked_records: AtomicU64::new(0),
+            client_crashes: AtomicU64::new(0),
         });
-        shared.recorder.record(&HistoryEvent::Started { brokers: args.brokers as u64 });
+        workload.recorder.record(&HistoryEvent::Started { brokers: args.brokers as u64 });
         cluster.launch_all()?;
         let client = connect(&mut cluster, &config).await?;
-        let load = WriterConfig { batch: args.batch, in_flight: args.in_flight as usize, crashes: true };
+        let load = WriterConfig {
+            mean_batch_records: args.batch,
+            in_flight_batches: args.in_flight as usize,
+            simulates_crashes: true,
+        };
         let summary = RunSummary {
             seed,
             brokers: args.brokers,
@@ -118,9 +122,18 @@ impl ChaosTest {
             footprint: None,
             relay: proxy.traffic(),
         };
-        let producers = args.producers;
-        let chaos =
-            ChaosCluster { cluster, proxy, disks, config, client, shared, rng, producers, peak_usage: None };
+        let producer_count = args.producers;
+        let chaos = ChaosCluster {
+            cluster,
+            proxy,
+            disks,
+            config,
+            client,
+            workload,
+            rng,
+            producer_count,
+            peak_usage: None,
+        };
         chaos.record_fault(format!("seed {seed}, {goal:?}, {faults:?}"));
         let (nemesis, start) = (Nemesis::default(), Instant::now());
         Ok(Self {
@@ -141,7 +154,7 @@ impl ChaosTest {
     /// Fails if the cluster does not recover, or if the client library or a broker misbehaves.
     pub(super) async fn run(mut self) -> Result<RunSummary, CliError> {
         let result = self.run_workload().await;
-        let closed = self.chaos.shared.recorder.close();
+        let closed = self.chaos.workload.recorder.close();
         if let (Err(_), Err(error)) = (&result, &closed) {
             print_line(&format!("the history is incomplete: {error}"));
         }
@@ -157,14 +170,14 @@ impl ChaosTest {
         let (ended, until) = watch::channel(None);
         let mut writers = JoinSet::new();
         for number in 1..=self.summary.producers {
-            let (config, shared) = (self.chaos.config.clone(), Arc::clone(&self.chaos.shared));
+            let (config, shared) = (self.chaos.config.clone(), Arc::clone(&self.chaos.workload));
             let writer = AppendClient::new(number, self.summary.seed, config, self.writer_config, shared);
             writers.spawn(writer.run());
         }
         let mut readers = JoinSet::new();
-        let own = || (self.chaos.config.clone(), Arc::clone(&self.chaos.shared));
+        let own = || (self.chaos.config.clone(), Arc::clone(&self.chaos.workload));
         let (config, shared) = own();
-        readers.spawn(reader_workload::read(1, config, shared, until.clone()));
+        readers.spawn(reader_workload::run_reader(1, config, shared, until.clone()));
         let (config, shared) = own();
         readers.spawn(async {
             reader_workload::poll_end_offset(config, shared).await;
@@ -181,7 +194,7 @@ impl ChaosTest {
         }
         let (config, shared) = own();
         readers.spawn(async {
-            kv_workload::watch(config, shared).await;
+            kv_workload::run_watcher(config, shared).await;
             Ok(())
         });
 
@@ -206,13 +219,13 @@ impl ChaosTest {
         self.summary.seconds = self.start.elapsed().as_secs_f64();
 
         progress.set_status("waiting for the last writes");
-        self.chaos.shared.limiter.stop();
+        self.chaos.workload.limiter.stop();
         self.drain_tasks("the in-flight writes", writers).await?;
         let committed = self.chaos.wait_for_convergence().await?;
         progress.set_status("reading the log from all disks");
         let end = self.chaos.client.end().await?.end;
-        let (config, shared) = (self.chaos.config.clone(), Arc::clone(&self.chaos.shared));
-        readers.spawn(reader_workload::read(2, config, shared, until));
+        let (config, shared) = (self.chaos.config.clone(), Arc::clone(&self.chaos.workload));
+        readers.spawn(reader_workload::run_reader(2, config, shared, until));
         // The send fails only if all readers have already exited.
         let _ignored = ended.send(Some(end));
         self.drain_tasks("the readers", readers).await?;
@@ -225,12 +238,12 @@ impl ChaosTest {
     /// progress.
     async fn drain_tasks(
         &mut self,
-        what: &'static str,
+        task_description: &'static str,
         tasks: &mut JoinSet<Result<(), CliError>>,
     ) -> Result<(), CliError> {
-        let ChaosCluster { cluster, shared, .. } = &mut self.chaos;
-        let drain = TaskDrainer { what, stall_timeout: RECOVERY_TIMEOUT };
-        drain.wait(tasks, || shared.recorder.lines(), || cluster.check()).await
+        let ChaosCluster { cluster, workload, .. } = &mut self.chaos;
+        let drain = TaskDrainer { task_description, stall_timeout: RECOVERY_TIMEOUT };
+        drain.wait(tasks, || workload.recorder.event_count(), || cluster.check_running()).await
     }
 
     /// Injects faults until the goal is reached.
@@ -242,8 +255,8 @@ impl ChaosTest {
     ) -> Result<(), CliError> {
         let mut last_report = Instant::now();
         loop {
-            let run_progress = self.run_progress();
-            progress.set(&self.stop_condition, &run_progress);
+            let run_progress = self.current_progress();
+            progress.set_progress(&self.stop_condition, &run_progress);
             if last_report.elapsed() >= PROGRESS_INTERVAL {
                 last_report = Instant::now();
                 progress.print_periodic(&run_progress);
@@ -265,11 +278,11 @@ impl ChaosTest {
         let chaos = &mut self.chaos;
         let only_kills = self.records_per_round.is_some() && self.faults == [Fault::Leader];
         let quiet = match only_kills {
-            true => !self.stop_condition.wants_kills(run_progress),
+            true => !self.stop_condition.needs_more_kills(run_progress),
             false => chaos.rng.random_ratio(QUIET_PERCENT, 100),
         };
         if self.faults.is_empty() || quiet {
-            return self.nemesis.quiet_round(chaos).await;
+            return self.nemesis.run_fault_free_round(chaos).await;
         }
         let fault = self.faults[chaos.rng.random_range(0..self.faults.len())];
         let bad = self.faults.contains(&Fault::Network)
@@ -278,11 +291,11 @@ impl ChaosTest {
         self.nemesis.inject(chaos, fault, bad).await
     }
 
-    fn run_progress(&self) -> RunProgress {
+    fn current_progress(&self) -> RunProgress {
         RunProgress {
-            time: self.start.elapsed(),
-            kills: self.nemesis.counts.get(&Fault::Leader).copied().unwrap_or(0),
-            records: self.chaos.shared.acknowledged.load(Ordering::Relaxed),
+            elapsed: self.start.elapsed(),
+            leader_kills: self.nemesis.injection_counts.get(&Fault::Leader).copied().unwrap_or(0),
+            acked_records: self.chaos.workload.acked_records.load(Ordering::Relaxed),
         }
     }
 
@@ -291,12 +304,12 @@ impl ChaosTest {
         let chaos = &mut self.chaos;
         chaos.stop().await?;
         for broker in chaos.brokers() {
-            log_scan::scan_log(&chaos.shared.recorder, broker, &chaos.cluster.data(broker), committed)?;
+            log_scan::scan_log(&chaos.workload.recorder, broker, &chaos.cluster.data_dir(broker), committed)?;
         }
         let summary = &mut self.summary;
         summary.faults =
-            self.nemesis.counts.iter().map(|(fault, times)| (fault.to_string(), *times)).collect();
-        summary.client_crashes = chaos.shared.crashes.load(Ordering::Relaxed);
+            self.nemesis.injection_counts.iter().map(|(fault, times)| (fault.to_string(), *times)).collect();
+        summary.client_crashes = chaos.workload.client_crashes.load(Ordering::Relaxed);
         summary.slowest_recovery_ms = self.nemesis.slowest_recovery.as_millis();
         summary.footprint = chaos.peak_usage;
         summary.relay = chaos.proxy.traffic();

@@ -17,7 +17,7 @@ use tokio::{
 #[derive(Debug)]
 pub(super) struct TaskDrainer {
     /// A description of the tasks, for the error message.
-    pub(super) what: &'static str,
+    pub(super) task_description: &'static str,
     /// Maximum time without progress.
     pub(super) stall_timeout: Duration,
 }
@@ -46,8 +46,8 @@ impl TaskDrainer {
                 (last, since) = (now, Instant::now());
             }
             if since.elapsed() > self.stall_timeout {
-                let (what, seconds) = (self.what, self.stall_timeout.as_secs());
-                return Err(CliExitCode::Unhealthy.because(format!(
+                let (what, seconds) = (self.task_description, self.stall_timeout.as_secs());
+                return Err(CliExitCode::Unhealthy.with_message(format!(
                     "the workload is stuck although all faults are healed: {what} made no progress for \
                      {seconds} s"
                 )));
@@ -81,7 +81,8 @@ mod tests {
 
     use super::*;
 
-    const MINUTE: TaskDrainer = TaskDrainer { what: "nothing", stall_timeout: Duration::from_secs(60) };
+    const MINUTE: TaskDrainer =
+        TaskDrainer { task_description: "nothing", stall_timeout: Duration::from_secs(60) };
 
     fn error_text(result: Result<(), CliError>) -> String {
         match result {
@@ -118,7 +119,7 @@ mod tests {
     async fn broker_exit_ends_the_wait() {
         let mut tasks = JoinSet::<Result<(), CliError>>::new();
         tasks.spawn(pending());
-        let dead = || Err(CliExitCode::Unhealthy.because("broker 2 exited unexpectedly"));
+        let dead = || Err(CliExitCode::Unhealthy.with_message("broker 2 exited unexpectedly"));
         let text = error_text(
             TaskDrainer { stall_timeout: Duration::MAX, ..MINUTE }.wait(&mut tasks, || 7, dead).await,
         );

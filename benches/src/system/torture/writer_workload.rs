@@ -59,28 +59,28 @@ pub(super) struct WorkloadState {
     pub(super) recorder: HistoryWriter,
     pub(super) limiter: RateLimiter,
     /// A lower bound on the number of acknowledged records.
-    pub(super) acknowledged: AtomicU64,
+    pub(super) acked_records: AtomicU64,
     /// Number of simulated client crashes, including those that leave a zombie producer.
-    pub(super) crashes: AtomicU64,
+    pub(super) client_crashes: AtomicU64,
 }
 
 /// The parameters of the writers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WriterConfig {
     /// Average number of records per batch.
-    pub(super) batch: u32,
+    pub(super) mean_batch_records: u32,
     /// Maximum number of batches in flight.
-    pub(super) in_flight: usize,
+    pub(super) in_flight_batches: usize,
     /// Whether clients crash.
-    pub(super) crashes: bool,
+    pub(super) simulates_crashes: bool,
 }
 
 /// The history ID and the sequence numbers of one batch.
 #[derive(Clone, Copy, Debug)]
 struct BatchRange {
-    id: u64,
-    first: u64,
-    count: u32,
+    operation_id: u64,
+    first_sequence: u64,
+    record_count: u32,
 }
 
 /// The first batch with an unknown outcome since the producer was last opened.
@@ -89,15 +89,15 @@ struct FirstUnknownBatch(Option<BatchRange>);
 
 impl FirstUnknownBatch {
     fn record(&mut self, range: BatchRange) {
-        if self.0.is_none_or(|before| range.first < before.first) {
+        if self.0.is_none_or(|before| range.first_sequence < before.first_sequence) {
             self.0 = Some(range);
         }
     }
 }
 
 impl BatchRange {
-    fn last(self) -> u64 {
-        self.first + u64::from(self.count) - 1
+    fn last_sequence(self) -> u64 {
+        self.first_sequence + u64::from(self.record_count) - 1
     }
 }
 
@@ -120,13 +120,13 @@ enum BatchOutcome {
 /// A client that appends under one producer name through crashes and faults, and records each call in the history.
 #[derive(Debug)]
 pub(super) struct AppendClient {
-    name: String,
+    producer_name: String,
     rng: ChaCha8Rng,
     config: Config,
     writer_config: WriterConfig,
-    shared: Arc<WorkloadState>,
+    workload: Arc<WorkloadState>,
     first_unknown: FirstUnknownBatch,
-    zombies: JoinSet<Result<(), CliError>>,
+    zombie_producers: JoinSet<Result<(), CliError>>,
 }
 
 /// One instance of a writer's producer. It lasts until the producer is reopened.
@@ -158,19 +158,19 @@ impl AppendClient {
         seed: u64,
         config: Config,
         load: WriterConfig,
-        shared: Arc<WorkloadState>,
+        workload: Arc<WorkloadState>,
     ) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         rng.set_stream(number);
-        let (name, zombies) = (format!("writer-{number}"), JoinSet::new());
+        let (producer_name, zombie_producers) = (format!("writer-{number}"), JoinSet::new());
         Self {
-            name,
+            producer_name,
             rng,
             config,
             writer_config: load,
-            shared,
+            workload,
             first_unknown: FirstUnknownBatch::default(),
-            zombies,
+            zombie_producers,
         }
     }
 
@@ -179,17 +179,17 @@ impl AppendClient {
     /// # Errors
     /// Fails if the client library or a broker violates a guarantee.
     pub(super) async fn run(mut self) -> Result<(), CliError> {
-        while !self.shared.limiter.is_stopped() {
-            if let Some(mut instance) = self.open().await {
-                let end = self.write(&mut instance).await?;
-                self.end(instance, end).await?;
+        while !self.workload.limiter.is_stopped() {
+            if let Some(mut instance) = self.open_producer().await {
+                let end = self.write_batches(&mut instance).await?;
+                self.end_instance(instance, end).await?;
             }
             let pause = self.rng.random_range(REOPEN_MS);
-            if !self.shared.limiter.is_stopped() {
+            if !self.workload.limiter.is_stopped() {
                 sleep(Duration::from_millis(pause)).await;
             }
         }
-        while let Some(zombie) = self.zombies.join_next().await {
+        while let Some(zombie) = self.zombie_producers.join_next().await {
             // A zombie's panic fails the whole run.
             zombie.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
         }
@@ -197,19 +197,19 @@ impl AppendClient {
     }
 
     /// Opens a new producer instance. Returns `None` on failure, and the caller retries.
-    async fn open(&mut self) -> Option<ProducerInstance> {
+    async fn open_producer(&mut self) -> Option<ProducerInstance> {
         let client = Client::connect(&self.config).await.ok()?;
         if let Some(first_unknown) = self.first_unknown.0
             && self.rng.random_ratio(1, 2)
         {
-            self.resolve(&client, first_unknown).await;
+            self.resolve_batch(&client, first_unknown).await;
         }
         let timeout_class =
             if self.rng.random_ratio(2, 3) { 0 } else { self.rng.random_range(1..TIMEOUT_MS.len()) };
         let append_timeout = Duration::from_millis(self.rng.random_range(TIMEOUT_MS[timeout_class].clone()));
         let mut builder = client
-            .producer(&self.name)
-            .in_flight(self.writer_config.in_flight)
+            .producer(&self.producer_name)
+            .in_flight(self.writer_config.in_flight_batches)
             .request_timeout(append_timeout);
         if self.rng.random_ratio(1, 2) {
             builder = builder.keep_sequence();
@@ -217,13 +217,13 @@ impl AppendClient {
         // Sequence numbers that were aborted in the meantime cannot be resent. The next instance then continues after
         // them.
         let resend_from =
-            self.first_unknown.0.filter(|_| self.rng.random_ratio(1, 2)).map(|range| range.first);
+            self.first_unknown.0.filter(|_| self.rng.random_ratio(1, 2)).map(|range| range.first_sequence);
         if let Some(from) = resend_from {
             builder = builder.from_sequence(Sequence(from));
         }
-        let recorder = &self.shared.recorder;
-        let id = recorder.next_id();
-        recorder.record(&HistoryEvent::SequenceQuery { id, producer: self.name.clone() });
+        let recorder = &self.workload.recorder;
+        let id = recorder.next_operation_id();
+        recorder.record(&HistoryEvent::SequenceQuery { id, producer: self.producer_name.clone() });
         let Ok(producer) = builder.open().await else {
             client.close_without_flush().await;
             return None;
@@ -244,41 +244,59 @@ impl AppendClient {
     }
 
     /// Queries the outcome of a batch's last sequence number, and randomly aborts the batch.
-    async fn resolve(&mut self, client: &Client, range: BatchRange) {
-        let Ok(Some(info)) = client.lookup(&self.name).await else { return };
+    async fn resolve_batch(&mut self, client: &Client, range: BatchRange) {
+        let Ok(Some(info)) = client.producers().get(&self.producer_name).await else { return };
         let abort = self.rng.random_ratio(1, 2);
-        self.shared.resolve(client, &self.name, (info.id, info.epoch), range.last(), abort).await;
+        self.workload
+            .resolve_sequence(
+                client,
+                &self.producer_name,
+                (info.id, info.epoch),
+                range.last_sequence(),
+                abort,
+            )
+            .await;
     }
 
-    async fn write(&mut self, instance: &mut ProducerInstance) -> Result<ProducerEndReason, CliError> {
+    async fn write_batches(
+        &mut self,
+        instance: &mut ProducerInstance,
+    ) -> Result<ProducerEndReason, CliError> {
         let mut failed = false;
         loop {
-            let stopped = self.shared.limiter.is_stopped();
-            if self.writer_config.crashes && !failed && !stopped && Instant::now() >= instance.crash_at {
+            let stopped = self.workload.limiter.is_stopped();
+            if self.writer_config.simulates_crashes
+                && !failed
+                && !stopped
+                && Instant::now() >= instance.crash_at
+            {
                 return Ok(ProducerEndReason::Crash);
             }
-            if !failed && !stopped && instance.in_flight.len() < self.writer_config.in_flight {
+            if !failed && !stopped && instance.in_flight.len() < self.writer_config.in_flight_batches {
                 let count = self.next_batch_size(instance);
-                if self.shared.limiter.take(count.into()) {
-                    failed |= !self.send(instance, count).await;
+                if self.workload.limiter.try_take(count.into()) {
+                    failed |= !self.send_batch(instance, count).await;
                     continue;
                 }
             }
             match instance.in_flight.pop_front() {
                 Some(pending) => {
-                    failed |= self.shared.await_outcome(&self.name, pending, &mut self.first_unknown).await?
+                    failed |= self
+                        .workload
+                        .await_outcome(&self.producer_name, pending, &mut self.first_unknown)
+                        .await?
                         == BatchOutcome::ProducerFailed;
                 }
                 None if failed => return Ok(ProducerEndReason::Broken),
                 None if stopped => return Ok(ProducerEndReason::Stopped),
-                None => self.shared.limiter.wait().await,
+                None => self.workload.limiter.wait_for_budget_change().await,
             }
         }
     }
 
     /// Returns a random size for the next batch. The batch never spans both resent and new sequence numbers.
     fn next_batch_size(&mut self, instance: &ProducerInstance) -> u32 {
-        let max = self.writer_config.batch.saturating_mul(2).saturating_sub(1).max(1);
+        let max = self.writer_config.mean_batch_records.saturating_mul(2).saturating_sub(1).max(1);
         let count = self.rng.random_range(1..=max);
         match instance.next_sequence_at_open.checked_sub(instance.next_sequence) {
             None | Some(0) => count,
@@ -287,13 +305,19 @@ impl AppendClient {
     }
 
     /// Sends a batch. Returns `false` if the producer accepts no more.
-    async fn send(&mut self, instance: &mut ProducerInstance, count: u32) -> bool {
+    async fn send_batch(&mut self, instance: &mut ProducerInstance, count: u32) -> bool {
         let first = instance.next_sequence;
         instance.next_sequence += u64::from(count);
-        let send = self.shared.send(&self.name, &instance.producer, first, count);
-        let pending = if self.writer_config.crashes && self.rng.random_ratio(1, ABORT_ONE_IN) {
+        let send = self.workload.send_batch(&self.producer_name, &instance.producer, first, count);
+        let pending = if self.writer_config.simulates_crashes && self.rng.random_ratio(1, ABORT_ONE_IN) {
             let (info, last) = (instance.producer.initial_state(), instance.next_sequence - 1);
-            let abort = self.shared.resolve(&instance.client, &self.name, (info.id, info.epoch), last, true);
+            let abort = self.workload.resolve_sequence(
+                &instance.client,
+                &self.producer_name,
+                (info.id, info.epoch),
+                last,
+                true,
+            );
             // Poll `abort` first, so that the abort is requested before the batch is sent.
             tokio::join!(abort, send).1
         } else {
@@ -304,28 +328,33 @@ impl AppendClient {
         accepted
     }
 
-    async fn end(&mut self, instance: ProducerInstance, end: ProducerEndReason) -> Result<(), CliError> {
+    async fn end_instance(
+        &mut self,
+        instance: ProducerInstance,
+        end: ProducerEndReason,
+    ) -> Result<(), CliError> {
         let ProducerInstance { client, producer, next_sequence: cursor, in_flight: pending, .. } = instance;
         if end != ProducerEndReason::Crash {
             drop(producer);
             client.close_without_flush().await;
             return Ok(());
         }
-        self.shared.crashes.fetch_add(1, Ordering::Relaxed);
+        self.workload.client_crashes.fetch_add(1, Ordering::Relaxed);
         if let Some(pending) = pending.front() {
             self.first_unknown.record(pending.range);
         }
         if self.rng.random_ratio(1, 3) {
-            let (shared, name) = (Arc::clone(&self.shared), self.name.clone());
+            let (shared, name) = (Arc::clone(&self.workload), self.producer_name.clone());
             let pause = Duration::from_millis(self.rng.random_range(ZOMBIE_PAUSE_MS));
-            self.zombies.spawn(run_zombie(shared, name, client, producer, cursor, pending, pause));
+            self.zombie_producers.spawn(run_zombie(shared, name, client, producer, cursor, pending, pause));
             return Ok(());
         }
         client.close_without_flush().await;
         for InFlightBatch { range, .. } in pending {
-            self.shared
-                .recorder
-                .record(&HistoryEvent::Unknown { id: range.id, reason: "the client crashed".into() });
+            self.workload.recorder.record(&HistoryEvent::Unknown {
+                id: range.operation_id,
+                reason: "the client crashed".into(),
+            });
         }
         Ok(())
     }
@@ -344,7 +373,7 @@ async fn run_zombie(
 ) -> Result<(), CliError> {
     sleep(pause).await;
     for batch in (0..).map(|batch| cursor + batch * u64::from(ZOMBIE_RECORDS)).take(ZOMBIE_BATCHES) {
-        pending.extend(shared.send(&name, &producer, batch, ZOMBIE_RECORDS).await);
+        pending.extend(shared.send_batch(&name, &producer, batch, ZOMBIE_RECORDS).await);
         for pending in pending.drain(..) {
             shared.await_outcome(&name, pending, &mut FirstUnknownBatch::default()).await?;
         }
@@ -357,7 +386,7 @@ async fn run_zombie(
 impl WorkloadState {
     /// Queries the outcome of a sequence number, and aborts it if `abort` is set. The sequence number must be the last
     /// of its batch.
-    async fn resolve(
+    async fn resolve_sequence(
         &self,
         client: &Client,
         producer: &str,
@@ -365,9 +394,9 @@ impl WorkloadState {
         sequence: u64,
         abort: bool,
     ) {
-        let (inquiry_id, producer) = (self.recorder.next_id(), producer.to_owned());
+        let (inquiry_id, producer) = (self.recorder.next_operation_id(), producer.to_owned());
         self.recorder.record(&HistoryEvent::SequenceQuery { id: inquiry_id, producer: producer.clone() });
-        match client.resolve(id, epoch, Sequence(sequence), abort).await {
+        match client.producers().resolve(id, epoch, Sequence(sequence), abort).await {
             Ok(SequenceOutcome::Aborted) => {
                 self.recorder.record(&HistoryEvent::Aborted { producer, sequence });
             }
@@ -383,10 +412,20 @@ impl WorkloadState {
     }
 
     /// Records the append in the history, and sends the batch. Returns `None` if the producer accepts no more batches.
-    async fn send(&self, name: &str, producer: &Producer, first: u64, count: u32) -> Option<InFlightBatch> {
-        let (batch, digest) = record_generator::batch(name, first, count);
-        let range = BatchRange { id: self.recorder.next_id(), first, count };
-        let (id, producer_name, epoch) = (range.id, name.to_owned(), producer.epoch().0);
+    async fn send_batch(
+        &self,
+        name: &str,
+        producer: &Producer,
+        first: u64,
+        count: u32,
+    ) -> Option<InFlightBatch> {
+        let (batch, digest) = record_generator::generate_batch(name, first, count);
+        let range = BatchRange {
+            operation_id: self.recorder.next_operation_id(),
+            first_sequence: first,
+            record_count: count,
+        };
+        let (id, producer_name, epoch) = (range.operation_id, name.to_owned(), producer.epoch().0);
         self.recorder.record(&HistoryEvent::Invoked {
             id,
             producer: producer_name,
@@ -426,16 +465,16 @@ impl WorkloadState {
             Ok(ack) => {
                 // Do not count a duplicate, which may have been acknowledged before.
                 let new = if ack.duplicate { 0 } else { u64::from(ack.records) };
-                self.acknowledged.fetch_add(new, Ordering::Relaxed);
+                self.acked_records.fetch_add(new, Ordering::Relaxed);
                 let found = ack.first_sequence.0;
-                if found != range.first {
-                    return Err(CliExitCode::Error.because(format!(
+                if found != range.first_sequence {
+                    return Err(CliExitCode::Error.with_message(format!(
                         "wrong acknowledgement for producer {producer}: the batch that starts at sequence number {} \
                          was acknowledged as starting at {found}",
-                        range.first
+                        range.first_sequence
                     )));
                 }
-                (written_event(range.id, &ack), BatchOutcome::Committed)
+                (written_event(range.operation_id, &ack), BatchOutcome::Committed)
             }
             Err(error) => {
                 if let Some(source @ Rejection::SequenceReused { .. }) = rejection(&error).cloned() {
@@ -443,10 +482,10 @@ impl WorkloadState {
                         "{producer}: the batch with sequence numbers {} to {} was rejected because they were \
                          already written with different content, which no writer sends: the log or the broker's \
                          producer state is wrong; inspect the disks with `sequor wal dump`",
-                        range.first,
-                        range.last()
+                        range.first_sequence,
+                        range.last_sequence()
                     );
-                    return Err(CliExitCode::Error.because(text).caused_by(&source));
+                    return Err(CliExitCode::Error.with_message(text).caused_by(&source));
                 }
                 for sequence in aborted_range(range, &error) {
                     self.recorder.record(&HistoryEvent::Aborted { producer: producer.to_owned(), sequence });
@@ -479,17 +518,20 @@ fn rejection(error: &AppendError) -> Option<&Rejection> {
 /// Returns the sequence numbers of a batch that an error reports as aborted.
 fn aborted_range(range: BatchRange, error: &AppendError) -> std::ops::Range<u64> {
     match rejection(error) {
-        Some(Rejection::Aborted { first, end }) => first.0.max(range.first)..end.0.min(range.last() + 1),
+        Some(Rejection::Aborted { first, end }) => {
+            first.0.max(range.first_sequence)..end.0.min(range.last_sequence() + 1)
+        }
         _ => 0..0,
     }
 }
 
 /// Converts an append error into a history event and an outcome for the writer.
 fn classify_error(range: BatchRange, error: &AppendError) -> (HistoryEvent, BatchOutcome) {
-    let (id, reason) = (range.id, error.to_string());
+    let (id, reason) = (range.operation_id, error.to_string());
     match error {
         AppendError::AlreadyCommitted { first, last }
-            if first.0 == range.first && last.0 + 1 == range.first + u64::from(range.count) =>
+            if first.0 == range.first_sequence
+                && last.0 + 1 == range.first_sequence + u64::from(range.record_count) =>
         {
             (HistoryEvent::AlreadyWritten { id }, BatchOutcome::Committed)
         }
@@ -515,7 +557,7 @@ mod tests {
 
     use super::*;
 
-    const BATCH: BatchRange = BatchRange { id: 7, first: 10, count: 5 };
+    const BATCH: BatchRange = BatchRange { operation_id: 7, first_sequence: 10, record_count: 5 };
 
     fn rejected_with(rejection: Rejection) -> AppendError {
         AppendError::Failed(NotAppliedError::Rejected(rejection))
@@ -525,7 +567,7 @@ mod tests {
         rejected_with(Rejection::Aborted { first: Sequence(first), end: Sequence(end) })
     }
 
-    fn partly(source: AppendError) -> AppendError {
+    fn partly_written_error(source: AppendError) -> AppendError {
         AppendError::PartlyWritten { first: Sequence(12), last: Sequence(14), source: Box::new(source) }
     }
 
@@ -533,7 +575,7 @@ mod tests {
     fn aborted_range_is_clipped_to_the_batch() {
         assert_eq!(aborted_range(BATCH, &aborted_error(3, 90)), 10..15);
         assert_eq!(aborted_range(BATCH, &aborted_error(12, 13)), 12..13);
-        assert_eq!(aborted_range(BATCH, &partly(aborted_error(12, 20))), 12..15);
+        assert_eq!(aborted_range(BATCH, &partly_written_error(aborted_error(12, 20))), 12..15);
         assert!(aborted_range(BATCH, &aborted_error(15, 20)).is_empty());
         assert!(aborted_range(BATCH, &AppendError::Broken).is_empty());
     }
@@ -545,8 +587,8 @@ mod tests {
         let shared = WorkloadState {
             recorder: HistoryWriter::create(&path).unwrap(),
             limiter: RateLimiter::new(None),
-            acknowledged: AtomicU64::new(0),
-            crashes: AtomicU64::new(0),
+            acked_records: AtomicU64::new(0),
+            client_crashes: AtomicU64::new(0),
         };
         let settled =
             shared.record_outcome("writer-1", BATCH, Err(outcome), &mut FirstUnknownBatch::default());
@@ -566,7 +608,7 @@ mod tests {
     #[test]
     fn sequence_reuse_rejection_fails_the_run() {
         let reused = || rejected_with(Rejection::SequenceReused { first: Sequence(12), offset: Offset(900) });
-        for outcome in [reused(), partly(reused())] {
+        for outcome in [reused(), partly_written_error(reused())] {
             let error = record_error(outcome).0.unwrap_err();
             assert!(
                 error.to_string().contains("the batch with sequence numbers 10 to 14 was rejected"),

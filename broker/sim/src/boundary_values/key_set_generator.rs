@@ -32,7 +32,7 @@ pub(super) struct KeySet {
 }
 
 impl KeySet {
-    pub(super) fn draw(source: &mut RandomChoices<'_>) -> Self {
+    pub(super) fn random(source: &mut RandomChoices<'_>) -> Self {
         let layouts = [
             KeySetLayout::CommonPrefix,
             KeySetLayout::CommonPrefix,
@@ -40,14 +40,14 @@ impl KeySet {
             KeySetLayout::Nested,
         ];
         Self {
-            first_byte: FIRST_BYTES[source.below(FIRST_BYTES.len())],
-            layout: layouts[source.below(layouts.len())],
-            key_bytes: source.size(KV_KEY_BYTES_MAX).max(KEY_BYTES_MIN),
+            first_byte: FIRST_BYTES[source.number_below(FIRST_BYTES.len())],
+            layout: layouts[source.number_below(layouts.len())],
+            key_bytes: source.random_size(KV_KEY_BYTES_MAX).max(KEY_BYTES_MIN),
         }
     }
 
     /// Returns the key with this number.
-    pub(super) fn key(self, number: usize) -> Bytes {
+    pub(super) fn nth_key(self, number: usize) -> Bytes {
         let mut key = vec![b'p'; self.key_bytes];
         key[0] = self.first_byte;
         let last = self.key_bytes - 2;
@@ -60,22 +60,25 @@ impl KeySet {
     }
 
     /// Selects all keys of this set, and of the other sets with the same first byte.
-    pub(super) fn all(self) -> KeyRange {
+    pub(super) fn covering_range(self) -> KeyRange {
         KeyRange::prefix(vec![self.first_byte])
     }
 
     /// Picks a random way for the ops of a transaction to select keys. The result maps the index of an op to its keys.
-    pub(super) fn selector(self, source: &mut RandomChoices<'_>) -> impl Fn(usize) -> KeyRange + use<> {
-        let (kind, width) = (source.below(6), source.size(2048));
+    pub(super) fn random_range_selector(
+        self,
+        source: &mut RandomChoices<'_>,
+    ) -> impl Fn(usize) -> KeyRange + use<> {
+        let (kind, width) = (source.number_below(6), source.random_size(2048));
         move |number| match kind {
-            0 | 1 => KeyRange::One(self.key(number)),
-            2 => self.all(),
-            3 => KeyRange::between(self.key(number * width), self.key((number + 1) * width)),
+            0 | 1 => KeyRange::One(self.nth_key(number)),
+            2 => self.covering_range(),
+            3 => KeyRange::between(self.nth_key(number * width), self.nth_key((number + 1) * width)),
             // Each interval contains the one before it.
-            4 => KeyRange::between(vec![self.first_byte], self.key(width + number)),
-            _ => {
-                KeyRange::prefix(self.key(u16::MAX.into()).slice(..self.key_bytes - number % self.key_bytes))
-            }
+            4 => KeyRange::between(vec![self.first_byte], self.nth_key(width + number)),
+            _ => KeyRange::prefix(
+                self.nth_key(u16::MAX.into()).slice(..self.key_bytes - number % self.key_bytes),
+            ),
         }
     }
 }

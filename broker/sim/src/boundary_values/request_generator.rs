@@ -14,7 +14,7 @@ use sequor_protocol::{
 use super::{
     key_set_generator::KeySet,
     random_source::RandomChoices,
-    transactions::{TransactionGenerator, name, query},
+    transactions::{TransactionGenerator, padded_name, random_query},
 };
 
 /// Number of key sets that the generator reuses.
@@ -47,25 +47,25 @@ pub(crate) struct RequestGenerator {
     producers: Vec<ProducerId>,
     revision: Revision,
     /// A counter that makes names and instance IDs unique.
-    serial: usize,
-    burst_max: usize,
+    name_counter: usize,
+    burst_requests_max: usize,
 }
 
 impl RequestGenerator {
-    /// Creates a generator whose bursts have at most `burst_max` requests.
-    pub(crate) fn new(burst_max: usize) -> Self {
+    /// Creates a generator whose bursts have at most `burst_requests_max` requests.
+    pub(crate) fn new(burst_requests_max: usize) -> Self {
         Self {
             key_sets: Vec::new(),
             leases: Vec::new(),
             producers: Vec::new(),
             revision: Revision(1),
-            serial: 0,
-            burst_max,
+            name_counter: 0,
+            burst_requests_max,
         }
     }
 
     /// Records the IDs and the revision in a response, for use in later requests.
-    pub(crate) fn observe(&mut self, response: &Response) {
+    pub(crate) fn record_response(&mut self, response: &Response) {
         match response {
             Response::OpenSession(session) => self.leases.push(session.id),
             Response::OpenProducer(producer) => self.producers.push(producer.id),
@@ -75,128 +75,144 @@ impl RequestGenerator {
     }
 
     /// Generates one request, or a burst of similar requests that the client sends concurrently.
-    pub(crate) fn draw(&mut self, source: &mut RandomChoices<'_>) -> Vec<GeneratedRequest> {
-        let requests = match source.below(24) {
-            _ if self.leases.is_empty() => self.open_sessions(source, 2),
-            0..=12 => return vec![GeneratedRequest::Transaction(self.transaction(source))],
-            13 => return self.put_and_delete(source),
-            14..=17 => vec![self.range(source)],
-            18 | 19 => vec![self.list(source)],
-            20 => self.open_sessions(source, self.burst_max),
-            21 => self.open_producers(source),
-            _ => self.renew_or_revoke(source),
+    pub(crate) fn generate_burst(&mut self, source: &mut RandomChoices<'_>) -> Vec<GeneratedRequest> {
+        let requests = match source.number_below(24) {
+            _ if self.leases.is_empty() => self.generate_session_opens(source, 2),
+            0..=12 => return vec![GeneratedRequest::Transaction(self.generate_transaction(source))],
+            13 => return self.generate_puts_and_deletes(source),
+            14..=17 => vec![self.generate_range_request(source)],
+            18 | 19 => vec![self.generate_list_request(source)],
+            20 => self.generate_session_opens(source, self.burst_requests_max),
+            21 => self.generate_producer_opens(source),
+            _ => self.generate_renewals_or_revokes(source),
         };
         requests.into_iter().map(GeneratedRequest::Request).collect()
     }
 
     /// Picks a random selection of keys that earlier transactions have probably written.
-    pub(crate) fn keys(&mut self, source: &mut RandomChoices<'_>) -> KeyRange {
-        self.key_set(source, 8).selector(source)(0)
+    pub(crate) fn pick_key_range(&mut self, source: &mut RandomChoices<'_>) -> KeyRange {
+        self.pick_key_set(source, 8).random_range_selector(source)(0)
     }
 
     /// Picks a random recent revision, or the one after the newest.
     pub(crate) fn revision(&self, source: &mut RandomChoices<'_>) -> Revision {
-        Revision((self.revision.0 + 1).saturating_sub(source.size(64) as u64 - 1))
+        Revision((self.revision.0 + 1).saturating_sub(source.random_size(64) as u64 - 1))
     }
 
     /// Returns a key set of earlier requests, or a new one with a probability of 1 in `draws`.
-    fn key_set(&mut self, source: &mut RandomChoices<'_>, draws: usize) -> KeySet {
+    fn pick_key_set(&mut self, source: &mut RandomChoices<'_>, draws: usize) -> KeySet {
         if let Some(known) = source.pick(&self.key_sets).filter(|_| !source.one_in(draws)) {
             return *known;
         }
         if self.key_sets.len() == KEY_SETS_MAX {
             self.key_sets.remove(0);
         }
-        let new = KeySet::draw(source);
+        let new = KeySet::random(source);
         self.key_sets.push(new);
         new
     }
 
     /// Picks one of the newest leases, so that several transactions fill the same lease.
-    fn lease(&self, source: &mut RandomChoices<'_>) -> Option<ProducerId> {
+    fn pick_lease(&self, source: &mut RandomChoices<'_>) -> Option<ProducerId> {
         source.pick(&self.leases[self.leases.len().saturating_sub(3)..]).copied()
     }
 
-    fn instance(&mut self) -> Instance {
-        self.serial += 1;
-        Instance((self.serial as u128).to_be_bytes())
+    fn next_instance(&mut self) -> Instance {
+        self.name_counter += 1;
+        Instance((self.name_counter as u128).to_be_bytes())
     }
 
-    fn transaction(&mut self, source: &mut RandomChoices<'_>) -> Transaction {
-        let (read, written) = (self.key_set(source, 16), self.key_set(source, 2));
-        let lease = self.lease(source);
-        TransactionGenerator { source, write_keys: written, read_keys: read, lease, bytes_max: KV_BYTES_MAX }
-            .draw()
+    fn generate_transaction(&mut self, source: &mut RandomChoices<'_>) -> Transaction {
+        let (read, written) = (self.pick_key_set(source, 16), self.pick_key_set(source, 2));
+        let lease = self.pick_lease(source);
+        TransactionGenerator {
+            source,
+            write_keys: written,
+            read_keys: read,
+            lease,
+            remaining_bytes: KV_BYTES_MAX,
+        }
+        .generate()
     }
 
     /// Generates alternating puts and deletes, which give one key a long history.
-    fn put_and_delete(&mut self, source: &mut RandomChoices<'_>) -> Vec<GeneratedRequest> {
-        let key = self.key_set(source, 2).key(0);
+    fn generate_puts_and_deletes(&mut self, source: &mut RandomChoices<'_>) -> Vec<GeneratedRequest> {
+        let key = self.pick_key_set(source, 2).nth_key(0);
         let ops = [Op::put(key.clone(), "v"), Op::delete(KeyRange::One(key))];
-        let ops = ops.into_iter().cycle().take(source.size(self.burst_max));
+        let ops = ops.into_iter().cycle().take(source.random_size(self.burst_requests_max));
         ops.map(|op| GeneratedRequest::Transaction(Transaction::new().then(op))).collect()
     }
 
-    fn range(&mut self, source: &mut RandomChoices<'_>) -> Request {
-        let keys = self.keys(source);
+    fn generate_range_request(&mut self, source: &mut RandomChoices<'_>) -> Request {
+        let keys = self.pick_key_range(source);
         let history = matches!(keys, KeyRange::One(_)) && source.one_in(2);
-        let mut query = query(source, keys);
+        let mut query = random_query(source, keys);
         query.at = source.one_in(3).then(|| self.revision(source));
         RangeRequest { query, history }.into()
     }
 
-    fn list(&mut self, source: &mut RandomChoices<'_>) -> Request {
-        let limit = source.size(LIST_MAX) as u32;
-        match source.below(5) {
+    fn generate_list_request(&mut self, source: &mut RandomChoices<'_>) -> Request {
+        let limit = source.random_size(LIST_MAX) as u32;
+        match source.number_below(5) {
             0 => GetStatusRequest.into(),
             1 => ListFencesRequest { from: None, limit }.into(),
             2 => ListGroupsRequest { keys: kinds::GROUP_OFFSET.all() }.into(),
             3 => ListProducersRequest { from: String::new(), limit }.into(),
             _ => {
-                let keys_from = source.one_in(2).then(|| self.key_set(source, 8).key(source.size(30_000)));
-                let (keys_from, keys) = (keys_from.unwrap_or_else(Bytes::new), source.size(LIST_MAX) as u32);
+                let keys_from = source
+                    .one_in(2)
+                    .then(|| self.pick_key_set(source, 8).nth_key(source.random_size(30_000)));
+                let (keys_from, keys) =
+                    (keys_from.unwrap_or_else(Bytes::new), source.random_size(LIST_MAX) as u32);
                 ListLeasesRequest { from: ProducerId(0), limit, keys_from, keys }.into()
             }
         }
     }
 
-    fn open_sessions(&mut self, source: &mut RandomChoices<'_>, count_max: usize) -> Vec<Request> {
-        let purpose = SessionPurpose::ALL[source.below(SessionPurpose::ALL.len())];
-        let ttl_ms = match source.below(4) {
-            0 | 1 => 5_000 + source.size(20_000),
-            2 => source.near(SESSION_TTL_MS_MIN as usize),
-            _ => source.near(purpose.ttl_ms_max() as usize),
+    fn generate_session_opens(&mut self, source: &mut RandomChoices<'_>, count_max: usize) -> Vec<Request> {
+        let purpose = SessionPurpose::ALL[source.number_below(SessionPurpose::ALL.len())];
+        let ttl_ms = match source.number_below(4) {
+            0 | 1 => 5_000 + source.random_size(20_000),
+            2 => source.number_near(SESSION_TTL_MS_MIN as usize),
+            _ => source.number_near(purpose.ttl_ms_max() as usize),
         } as u64;
-        let open =
-            |_| OpenSessionRequest { instance: self.instance(), ttl_ms, purpose, requested_id: None }.into();
-        (0..source.size(count_max)).map(open).collect()
+        let open = |_| {
+            OpenSessionRequest { instance: self.next_instance(), ttl_ms, purpose, requested_id: None }.into()
+        };
+        (0..source.random_size(count_max)).map(open).collect()
     }
 
-    fn open_producers(&mut self, source: &mut RandomChoices<'_>) -> Vec<Request> {
+    fn generate_producer_opens(&mut self, source: &mut RandomChoices<'_>) -> Vec<Request> {
         if !self.producers.is_empty() && source.one_in(2) {
-            let note = name(0, source.size(NOTE_BYTES_MAX));
+            let note = padded_name(0, source.random_size(NOTE_BYTES_MAX));
             let annotate = |&producer| AnnotateRequest { producer, note: note.clone() }.into();
-            return self.producers.iter().take(self.burst_max).map(annotate).collect();
+            return self.producers.iter().take(self.burst_requests_max).map(annotate).collect();
         }
-        let name_bytes = source.size(NAME_BYTES_MAX);
-        let count = source.size(self.burst_max);
+        let name_bytes = source.random_size(NAME_BYTES_MAX);
+        let count = source.random_size(self.burst_requests_max);
         let open = |_| {
-            let instance = self.instance();
-            OpenProducerRequest { name: name(self.serial, name_bytes), instance, expected_epoch: Epoch(0) }
-                .into()
+            let instance = self.next_instance();
+            OpenProducerRequest {
+                name: padded_name(self.name_counter, name_bytes),
+                instance,
+                expected_epoch: Epoch(0),
+            }
+            .into()
         };
         (0..count).map(open).collect()
     }
 
-    fn renew_or_revoke(&mut self, source: &mut RandomChoices<'_>) -> Vec<Request> {
+    fn generate_renewals_or_revokes(&mut self, source: &mut RandomChoices<'_>) -> Vec<Request> {
         let newest = self.leases.iter().rev().copied();
         if source.one_in(2) {
             return vec![
-                KeepAliveRequest { sessions: newest.cycle().take(source.size(RENEWALS_MAX)).collect() }
-                    .into(),
+                KeepAliveRequest {
+                    sessions: newest.cycle().take(source.random_size(RENEWALS_MAX)).collect(),
+                }
+                .into(),
             ];
         }
-        let revoked: Vec<_> = newest.take(source.size(self.burst_max)).collect();
+        let revoked: Vec<_> = newest.take(source.random_size(self.burst_requests_max)).collect();
         self.leases.truncate(self.leases.len() - revoked.len());
         revoked.into_iter().map(|session| RevokeRequest { session }.into()).collect()
     }

@@ -6,7 +6,7 @@ use sequor_client::core::Transaction;
 use sequor_protocol::{
     AclRule, Compare, CompareOp, ConsumerGroupState, FenceScope, IdempotencyKey, KeyRange, Op, ProducerId,
     QuotaKind, RangeQuery, RecordFilter, Rejection,
-    encoding::size_of,
+    encoding::encoded_size,
     limits::{
         CLIENT_NAME_BYTES_MAX, FENCES_MAX, KEY_BYTES_MAX, KV_BYTES_MAX, LEASE_KEYS_BYTES_MAX, NAME_BYTES_MAX,
     },
@@ -31,94 +31,100 @@ pub(super) struct TransactionGenerator<'a, 'b> {
     pub(super) read_keys: KeySet,
     pub(super) lease: Option<ProducerId>,
     /// The remaining size budget of the transaction, in bytes.
-    pub(super) bytes_max: usize,
+    pub(super) remaining_bytes: usize,
 }
 
 impl TransactionGenerator<'_, '_> {
-    pub(super) fn draw(mut self) -> Transaction {
-        let (compares, reads) = match self.source.below(6) {
+    pub(super) fn generate(mut self) -> Transaction {
+        let (compares, reads) = match self.source.number_below(6) {
             0..=2 => (Vec::new(), Vec::new()),
-            3 => (self.compares(), Vec::new()),
-            _ => (Vec::new(), self.reads()),
+            3 => (self.generate_compares(), Vec::new()),
+            _ => (Vec::new(), self.generate_reads()),
         };
-        self.bytes_max = self.bytes_max.saturating_sub(size_of(&(&compares, &reads)));
-        self.bytes_max = self.bytes_max.saturating_sub(reads.len() * OP_OVERHEAD_BYTES);
-        let writes = match self.source.below(16) {
-            0..=7 => self.puts(),
-            8..=10 => self.deletes(),
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(encoded_size(&(&compares, &reads)));
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(reads.len() * OP_OVERHEAD_BYTES);
+        let writes = match self.source.number_below(16) {
+            0..=7 => self.generate_puts(),
+            8..=10 => self.generate_deletes(),
             11 | 12 => vec![Op::add("E/counter", 1)],
-            13 => self.fences(),
-            14 => self.groups(),
-            _ => self.rules(),
+            13 => self.generate_fence_ops(),
+            14 => self.generate_group_ops(),
+            _ => self.generate_acl_ops(),
         };
         let transaction = compares.into_iter().fold(Transaction::new(), Transaction::when);
         let transaction = writes.into_iter().chain(reads).fold(transaction, Transaction::then);
-        if self.source.one_in(12) { pad(transaction, self.source.near(KV_BYTES_MAX)) } else { transaction }
+        if self.source.one_in(12) {
+            pad_transaction(transaction, self.source.number_near(KV_BYTES_MAX))
+        } else {
+            transaction
+        }
     }
 
     /// Generates up to `count_max` items, and no more than roughly fit in a transaction.
-    fn repeat<T: serde::Serialize>(&mut self, count_max: usize, item: impl Fn(usize) -> T) -> Vec<T> {
-        let fitting = self.bytes_max / (size_of(&item(0)) + OP_OVERHEAD_BYTES);
-        (0..self.source.size(fitting.min(count_max))).map(item).collect()
+    fn generate_items<T: serde::Serialize>(&mut self, count_max: usize, item: impl Fn(usize) -> T) -> Vec<T> {
+        let fitting = self.remaining_bytes / (encoded_size(&item(0)) + OP_OVERHEAD_BYTES);
+        (0..self.source.random_size(fitting.min(count_max))).map(item).collect()
     }
 
-    fn puts(&mut self) -> Vec<Op> {
+    fn generate_puts(&mut self) -> Vec<Op> {
         let (keys, lease) = (self.write_keys, self.lease.map(Into::into).filter(|_| self.source.one_in(2)));
-        let first = if self.source.one_in(2) { self.source.size(30_000) } else { 0 };
-        let value_bytes = if self.source.one_in(2) { self.source.size(self.bytes_max) } else { 1 };
+        let first = if self.source.one_in(2) { self.source.random_size(30_000) } else { 0 };
+        let value_bytes =
+            if self.source.one_in(2) { self.source.random_size(self.remaining_bytes) } else { 1 };
         let (value, previous) = (Bytes::from(vec![b'v'; value_bytes]), self.source.one_in(8));
-        let count_max = lease.map_or(usize::MAX, |_| LEASE_KEYS_BYTES_MAX / deletion_bytes_max(&keys.key(0)));
-        self.repeat(count_max, |number| {
-            let (key, value) = (keys.key(first + number), value.clone());
+        let count_max =
+            lease.map_or(usize::MAX, |_| LEASE_KEYS_BYTES_MAX / deletion_bytes_max(&keys.nth_key(0)));
+        self.generate_items(count_max, |number| {
+            let (key, value) = (keys.nth_key(first + number), value.clone());
             Op::Put { key, value, previous, lease, keeps_lease: false }
         })
     }
 
-    fn deletes(&mut self) -> Vec<Op> {
-        let (keys, previous) = (self.write_keys.selector(self.source), self.source.one_in(6));
-        self.repeat(usize::MAX, |number| Op::Delete { keys: keys(number), previous })
+    fn generate_deletes(&mut self) -> Vec<Op> {
+        let (keys, previous) = (self.write_keys.random_range_selector(self.source), self.source.one_in(6));
+        self.generate_items(usize::MAX, |number| Op::Delete { keys: keys(number), previous })
     }
 
-    fn reads(&mut self) -> Vec<Op> {
-        let keys = self.read_keys.selector(self.source);
-        let query = query(self.source, KeyRange::all());
-        self.repeat(usize::MAX, |number| Op::Get(RangeQuery { keys: keys(number), ..query }))
+    fn generate_reads(&mut self) -> Vec<Op> {
+        let keys = self.read_keys.random_range_selector(self.source);
+        let query = random_query(self.source, KeyRange::all());
+        self.generate_items(usize::MAX, |number| Op::Get(RangeQuery { keys: keys(number), ..query }))
     }
 
     /// Generates compares that hold for most keys, so that the broker evaluates all of them.
-    fn compares(&mut self) -> Vec<Compare> {
-        let (keys, on_values) = (self.read_keys.selector(self.source), self.source.one_in(2));
+    fn generate_compares(&mut self) -> Vec<Compare> {
+        let (keys, on_values) = (self.read_keys.random_range_selector(self.source), self.source.one_in(2));
         let only = self.source.one_in(2).then_some(0);
-        self.repeat(usize::MAX, |number| match on_values {
+        self.generate_items(usize::MAX, |number| match on_values {
             true => Compare::Value(keys(only.unwrap_or(number)), CompareOp::Greater, Bytes::new()),
             false => Compare::Version(keys(only.unwrap_or(number)), CompareOp::Less, u64::MAX),
         })
     }
 
-    fn fences(&mut self) -> Vec<Op> {
+    fn generate_fence_ops(&mut self) -> Vec<Op> {
         let (keys, lease) = (self.write_keys, self.lease.map(Into::into).filter(|_| !self.source.one_in(3)));
-        let first = self.source.size(30_000);
-        let mut ops = self.repeat(FENCES_MAX, |number| {
-            let scope = FenceScope::Prefix(keys.key(first + number));
+        let first = self.source.random_size(30_000);
+        let mut ops = self.generate_items(FENCES_MAX, |number| {
+            let scope = FenceScope::Prefix(keys.nth_key(first + number));
             lease.map_or(Op::Unfence(scope.clone()), |lease| Op::Fence { scope, lease })
         });
         ops.push(Op::put("E/guards", "v"));
         ops
     }
 
-    fn groups(&mut self) -> Vec<Op> {
+    fn generate_group_ops(&mut self) -> Vec<Op> {
         if self.source.one_in(4) {
             return vec![Op::delete(kinds::GROUP_OFFSET.all())];
         }
-        let name_bytes = self.source.size(NAME_BYTES_MAX);
-        let (filter_bytes, filters) = (self.source.size(KEY_BYTES_MAX), self.source.size(4096));
-        self.repeat(usize::MAX, |number| {
+        let name_bytes = self.source.random_size(NAME_BYTES_MAX);
+        let (filter_bytes, filters) = (self.source.random_size(KEY_BYTES_MAX), self.source.random_size(4096));
+        self.generate_items(usize::MAX, |number| {
             let filter = RecordFilter {
-                keys: Some(name(number % filters, filter_bytes).into()),
+                keys: Some(padded_name(number % filters, filter_bytes).into()),
                 ..RecordFilter::default()
             };
             let group = ConsumerGroupState {
-                name: name(number, name_bytes),
+                name: padded_name(number, name_bytes),
                 filter,
                 ..ConsumerGroupState::default()
             };
@@ -126,37 +132,37 @@ impl TransactionGenerator<'_, '_> {
         })
     }
 
-    fn rules(&mut self) -> Vec<Op> {
+    fn generate_acl_ops(&mut self) -> Vec<Op> {
         if self.source.one_in(4) {
             return vec![Op::delete(kinds::ACL_RULE.all())];
         }
-        let name_bytes = self.source.size(CLIENT_NAME_BYTES_MAX);
-        let first = self.source.size(30_000);
-        self.repeat(usize::MAX, |number| {
+        let name_bytes = self.source.random_size(CLIENT_NAME_BYTES_MAX);
+        let first = self.source.random_size(30_000);
+        self.generate_items(usize::MAX, |number| {
             let rule = match number % 2 {
                 0 => AclRule::Limit(QuotaKind::Keys, 1 << 20),
                 _ => AclRule::Write(format!("A{number}")),
             };
-            Op::put(rule.key(&name(first + number / 2, name_bytes)), "")
+            Op::put(rule.storage_key(&padded_name(first + number / 2, name_bytes)), "")
         })
     }
 }
 
 /// Generates a query for `keys` with random options.
-pub(super) fn query(source: &mut RandomChoices<'_>, keys: KeyRange) -> RangeQuery {
-    let limit = if source.one_in(3) { source.size(1 << 16) as u32 } else { 0 };
+pub(super) fn random_query(source: &mut RandomChoices<'_>, keys: KeyRange) -> RangeQuery {
+    let limit = if source.one_in(3) { source.random_size(1 << 16) as u32 } else { 0 };
     let (descending, values, count) = (source.one_in(3), !source.one_in(3), source.one_in(3));
     RangeQuery { keys, at: None, limit, descending, values, count }
 }
 
 /// Returns a name that ends with this number, and has at least `bytes` bytes.
-pub(super) fn name(number: usize, bytes: usize) -> String {
+pub(super) fn padded_name(number: usize, bytes: usize) -> String {
     let number = number.to_string();
     "n".repeat(bytes.saturating_sub(number.len())) + &number
 }
 
 /// Adds a put whose value brings the transaction to `bytes`, as the broker counts them.
-fn pad(transaction: Transaction, bytes: usize) -> Transaction {
+fn pad_transaction(transaction: Transaction, bytes: usize) -> Transaction {
     let with = |value_bytes| transaction.clone().then(Op::put(FILLER_KEY, vec![b'v'; value_bytes]));
     let oversized = with(KV_BYTES_MAX).into_idempotent_request(IdempotencyKey { id: [0; 16], until_ms: 0 });
     match Operation::from_request(oversized.into()) {

@@ -6,7 +6,7 @@
 use rand_chacha::ChaCha8Rng;
 use sequor_broker::core::time::MonotonicTime;
 
-use crate::random::{chance, pick, within};
+use crate::random::{chance_per_mille, pick, random_in_range};
 
 /// Possible clock drifts in parts per million: none, two realistic ones, and an extreme one.
 const DRIFTS_PPM: [u64; 4] = [0, 50, 500, 50_000];
@@ -20,33 +20,37 @@ const WALL_JUMP_MS: u64 = 100_000_000;
 #[derive(Debug)]
 pub(crate) struct SimClock {
     /// Microseconds that this clock counts per second of simulated time.
-    rate: u64,
+    micros_per_second: u64,
     offset_us: u64,
     wall_ms: u64,
 }
 
 impl SimClock {
     /// Creates a clock with a random drift.
-    pub(crate) fn draw(random: &mut ChaCha8Rng) -> Self {
+    pub(crate) fn with_random_drift(random: &mut ChaCha8Rng) -> Self {
         let drift = *pick(random, &DRIFTS_PPM);
-        let rate = if chance(random, 500) { PPM + drift } else { PPM - drift };
-        Self { rate, offset_us: 0, wall_ms: START_WALL_MS }
+        let micros_per_second = if chance_per_mille(random, 500) { PPM + drift } else { PPM - drift };
+        Self { micros_per_second, offset_us: 0, wall_ms: START_WALL_MS }
     }
 
     /// Returns a clock without drift.
     #[cfg(any(test, feature = "virtual"))]
     pub(crate) fn exact() -> Self {
-        Self { rate: PPM, offset_us: 0, wall_ms: START_WALL_MS }
+        Self { micros_per_second: PPM, offset_us: 0, wall_ms: START_WALL_MS }
     }
 
     /// Returns the monotonic clock's reading at the simulated time `now`.
-    pub(crate) fn read(&self, now: MonotonicTime) -> MonotonicTime {
-        MonotonicTime(now.0 / PPM * self.rate + now.0 % PPM * self.rate / PPM + self.offset_us)
+    pub(crate) fn local_time(&self, now: MonotonicTime) -> MonotonicTime {
+        MonotonicTime(
+            now.0 / PPM * self.micros_per_second
+                + now.0 % PPM * self.micros_per_second / PPM
+                + self.offset_us,
+        )
     }
 
     /// Returns the simulated time at which this clock will read `time`, but not before `now`.
     pub(crate) fn to_sim_time(&self, time: MonotonicTime, now: MonotonicTime) -> MonotonicTime {
-        now + (time.since(self.read(now)) * PPM).div_ceil(self.rate)
+        now + (time.micros_since(self.local_time(now)) * PPM).div_ceil(self.micros_per_second)
     }
 
     /// Returns the wall-clock time, in milliseconds since the Unix epoch.
@@ -57,7 +61,7 @@ impl SimClock {
     /// Moves the monotonic clock forwards, and the wall clock in a random direction.
     pub(crate) fn jump(&mut self, random: &mut ChaCha8Rng, by_us: u64) {
         self.offset_us += by_us;
-        self.wall_ms = within(random, (START_WALL_MS - WALL_JUMP_MS, START_WALL_MS + WALL_JUMP_MS));
+        self.wall_ms = random_in_range(random, (START_WALL_MS - WALL_JUMP_MS, START_WALL_MS + WALL_JUMP_MS));
     }
 }
 
@@ -71,11 +75,15 @@ mod tests {
     fn when_is_the_inverse_of_read() {
         for seed in 0..50 {
             let mut random = ChaCha8Rng::seed_from_u64(seed);
-            let mut clock = SimClock::draw(&mut random);
+            let mut clock = SimClock::with_random_drift(&mut random);
             clock.jump(&mut random, 1234);
-            let (now, wanted) = (MonotonicTime(17_000_003), clock.read(MonotonicTime(17_000_003)) + 10_000);
+            let (now, wanted) =
+                (MonotonicTime(17_000_003), clock.local_time(MonotonicTime(17_000_003)) + 10_000);
             let at = clock.to_sim_time(wanted, now);
-            assert!(clock.read(at) >= wanted && clock.read(at) <= wanted + 2, "seed {seed}: {clock:?}");
+            assert!(
+                clock.local_time(at) >= wanted && clock.local_time(at) <= wanted + 2,
+                "seed {seed}: {clock:?}"
+            );
         }
     }
 }

@@ -12,10 +12,10 @@ use sequor_wal::OpenError;
 
 use super::machine::{CrashKind, SimMachine, StartError};
 use crate::{
-    checks::invariants::{InvariantViolation, check_log_matching, violated},
+    checks::invariants::{InvariantViolation, check_log_matching, violation_error},
     faults::Fault,
     network::Endpoint,
-    random::{chance, within},
+    random::{chance_per_mille, random_in_range},
     world::{SimEvent, SimWorld},
 };
 
@@ -49,7 +49,7 @@ impl SimWorld {
 
     /// Returns the machine of a broker, or `None` if the broker has stopped or restarted since its start number `boot`.
     fn machine_if_running(&mut self, broker: u64, boot: u64) -> Option<&mut SimMachine> {
-        Some(self.machine(broker)).filter(|machine| machine.boot == boot && machine.core.is_some())
+        Some(self.machine(broker)).filter(|machine| machine.boot_count == boot && machine.core.is_some())
     }
 
     /// Returns the core of a broker, if the broker is running.
@@ -58,27 +58,29 @@ impl SimWorld {
     }
 
     /// Returns whether a broker is running and not paused.
-    pub(crate) fn is_awake(&mut self, broker: u64) -> bool {
+    pub(crate) fn is_broker_awake(&mut self, broker: u64) -> bool {
         self.machine(broker).is_awake()
     }
 
     /// Returns the time on a broker's clock.
     pub(crate) fn local_time(&self, broker: u64) -> MonotonicTime {
-        self.machines[machine_index(broker)].clock.read(self.now)
+        self.machines[machine_index(broker)].clock.local_time(self.now)
     }
 
-    pub(crate) fn start(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+    pub(crate) fn start_broker(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         let machine = &mut self.machines[machine_index(broker)];
         if machine.core.is_some()
-            || machine.halted
+            || machine.is_halted
             || machine.awaits_join
-            || self.losses.must_stay_down(broker)
+            || self.file_losses.must_stay_down(broker)
         {
             return Ok(());
         }
         match machine.start(&mut self.random, self.now) {
-            Ok(()) if !machine.is_intact() => {
-                return violated(format!("broker {broker} starts on corrupt data that it has not detected"));
+            Ok(()) if !machine.is_data_intact() => {
+                return violation_error(format!(
+                    "broker {broker} starts on corrupt data that it has not detected"
+                ));
             }
             Ok(()) if !machine.corruption().is_empty() => self.coverage.record("bit rot was harmless"),
             Ok(()) => {}
@@ -94,16 +96,18 @@ impl SimWorld {
             }
             Err(error) if machine.corruption().explains_failure(error.blamed_file()) => {
                 self.coverage.record("detected corruption and did not start");
-                machine.halted = true;
+                machine.is_halted = true;
                 if let StartError::Vote(_, lost_vote) = error {
-                    machine.lost_vote = Some(*lost_vote);
+                    machine.vote_recovery = Some(*lost_vote);
                     self.schedule_vote_recovery(broker);
                 }
                 return Ok(());
             }
             Err(error) => {
                 let corruption = machine.corruption();
-                return violated(format!("broker {broker} fails to start, with {corruption}: {error}"));
+                return violation_error(format!(
+                    "broker {broker} fails to start, with {corruption}: {error}"
+                ));
             }
         }
         let machine = &self.machines[machine_index(broker)];
@@ -111,29 +115,33 @@ impl SimWorld {
             if core.applied_index() > 0 {
                 self.coverage.record("restarted from a checkpoint");
             }
-            self.checker.check_restart(broker, core, machine.synced(), &mut self.coverage)?;
+            self.checker.check_restart(broker, core, machine.durable_state(), &mut self.coverage)?;
         }
         self.check_replaced_log(broker)?;
         self.machine(broker).mark_vote_synced();
-        let boot = self.machine(broker).boot;
+        let boot = self.machine(broker).boot_count;
         self.schedule_after(0, SimEvent::Tick { broker, boot });
         self.schedule_iteration(broker);
         Ok(())
     }
 
-    pub(crate) fn tick(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
+    pub(crate) fn tick_broker(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
         let (now, brokers, (shortest_us, longest_us)) =
-            (self.now, self.brokers(), self.network.conditions.delay_us);
+            (self.now, self.broker_ids(), self.network.conditions.delay_range_us);
         let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
         let Some(core) = &mut machine.core else { return Ok(()) };
         if now >= machine.next_round_trip_sample {
             machine.next_round_trip_sample = now + ROUND_TRIP_SAMPLE_INTERVAL_US;
             // A real driver reports QUIC's smoothed round-trip time, which is twice the average delay.
             for peer in brokers.filter(|peer| *peer != broker) {
-                core.handle_round_trip(machine.clock.read(now), BrokerId(peer), shortest_us + longest_us);
+                core.handle_round_trip(
+                    machine.clock.local_time(now),
+                    BrokerId(peer),
+                    shortest_us + longest_us,
+                );
             }
         }
-        core.handle_tick(machine.clock.read(now));
+        core.handle_tick(machine.clock.local_time(now));
         let next = machine.clock.to_sim_time(core.next_timeout(), now);
         self.schedule_at(next, SimEvent::Tick { broker, boot });
         self.schedule_iteration(broker);
@@ -153,9 +161,9 @@ impl SimWorld {
                 && self.is_awake_and(peer.0, |core| core.is_removed_peer(BrokerId(broker)))
         };
         let Some(peer) = known.into_iter().find(knows_removal) else { return };
-        let boot = self.machine(broker).boot;
-        if !self.network.arrivals(&mut self.random, self.now, broker, peer.0).is_empty() {
-            for at in self.network.arrivals(&mut self.random, self.now, peer.0, broker) {
+        let boot = self.machine(broker).boot_count;
+        if !self.network.random_arrival_times(&mut self.random, self.now, broker, peer.0).is_empty() {
+            for at in self.network.random_arrival_times(&mut self.random, self.now, peer.0, broker) {
                 self.schedule_at(at, SimEvent::Removed { broker, boot });
             }
         }
@@ -169,8 +177,8 @@ impl SimWorld {
             return;
         }
         machine.iteration_scheduled = true;
-        let boot = machine.boot;
-        let wait = within(&mut self.random, (0, ITERATION_DELAY_US_MAX));
+        let boot = machine.boot_count;
+        let wait = random_in_range(&mut self.random, (0, ITERATION_DELAY_US_MAX));
         self.schedule_after(wait, SimEvent::LoopIteration { broker, boot });
     }
 
@@ -179,24 +187,26 @@ impl SimWorld {
         self.meter = cpu_cost::CostMeter::start();
         let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
         machine.iteration_scheduled = false;
-        let (local, wall_ms) = (machine.clock.read(now), machine.clock.wall_ms(now));
+        let (local, wall_ms) = (machine.clock.local_time(now), machine.clock.wall_ms(now));
         let Some(core) = &mut machine.core else { return Ok(()) };
         core.run_iteration(local, wall_ms);
-        match core.halted() {
+        match core.halt_reason() {
             Some(
                 HaltReason::LostEntries { .. }
                 | HaltReason::AcknowledgedEntryDiffers { .. }
                 | HaltReason::CommittedEntryDiffers { .. },
-            ) if machine.must_detect_loss => {
-                return self.stop_for_loss(broker);
+            ) if machine.must_detect_data_loss => {
+                return self.stop_for_data_loss(broker);
             }
             Some(&HaltReason::NeedsSnapshot { leader }) => {
-                self.take_down(broker, CrashKind::Kill, None);
+                self.take_broker_down(broker, CrashKind::Kill, None);
                 self.schedule_after(0, SimEvent::SnapshotChunk { broker, source: leader.0, boot });
                 return Ok(());
             }
             Some(HaltReason::Removed) => return self.stop_for_removal(broker),
-            Some(halt) => return violated(format!("broker {broker} halted: {}", with_causes(halt))),
+            Some(halt) => {
+                return violation_error(format!("broker {broker} halted: {}", format_error_chain(halt)));
+            }
             None => {}
         }
         if core.needs_iteration() {
@@ -210,10 +220,12 @@ impl SimWorld {
         // Check the invariants first, because this broker may be the first to have applied its removal.
         self.check_invariants(broker)?;
         if self.is_member(broker) {
-            return violated(format!("broker {broker} stops as if it was removed, but is still a member"));
+            return violation_error(format!(
+                "broker {broker} stops as if it was removed, but is still a member"
+            ));
         }
         self.coverage.record("stopped after removal");
-        self.machine(broker).halted = true;
+        self.machine(broker).is_halted = true;
         self.crash_broker(broker, CrashKind::Kill, None)?;
         self.handle_membership_change();
         Ok(())
@@ -223,21 +235,22 @@ impl SimWorld {
     fn execute_output(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         // The check of session expiry needs the archive.
         if let Some(core) =
-            self.machines[machine_index(broker)].core.as_ref().filter(|_| !self.checker.skip_archive)
+            self.machines[machine_index(broker)].core.as_ref().filter(|_| !self.checker.skips_entry_payloads)
         {
-            self.session_expiry.observe(core, self.now);
+            self.session_expiry.record_commits_and_stalls(core, self.now);
         }
         let machine = &mut self.machines[machine_index(broker)];
-        let boot = machine.boot;
+        let boot = machine.boot_count;
         let written_after = machine.start_disk_tasks(&mut self.random, self.now);
         let Some(core) = &mut machine.core else { return Ok(()) };
-        let messages: Vec<(BrokerId, PeerMessage)> = std::iter::from_fn(|| core.poll_peer()).collect();
-        let replies: Vec<_> = std::iter::from_fn(|| core.poll_reply()).collect();
-        let (leader, members) = (core.poll_leader_change(), core.poll_members());
+        let messages: Vec<(BrokerId, PeerMessage)> =
+            std::iter::from_fn(|| core.poll_peer_message()).collect();
+        let replies: Vec<_> = std::iter::from_fn(|| core.poll_response()).collect();
+        let (leader, members) = (core.poll_leader_change(), core.poll_membership_change());
         let unreachable: Vec<_> = std::iter::from_fn(|| core.poll_unreachable_follower()).collect();
         while let Some(PanicReport { operation, panic, .. }) = core.poll_panic() {
             if !panic.to_string().ends_with(INJECTED_PANIC_MESSAGE) {
-                return violated(format!("{operation} failed in broker {broker}: {panic}"));
+                return violation_error(format!("{operation} failed in broker {broker}: {panic}"));
             }
             self.coverage.record("panic caught");
         }
@@ -245,12 +258,12 @@ impl SimWorld {
             self.schedule_after(micros, SimEvent::Written { broker, boot });
         }
         if self.machine(broker).has_background_tasks() {
-            let spares = within(&mut self.random, PREALLOCATE_US);
+            let spares = random_in_range(&mut self.random, PREALLOCATE_US);
             self.schedule_after(spares, SimEvent::BackgroundTasks { broker, boot });
         }
         for (to, message) in messages {
             if message.raft.get_msg_type() == raft::eraftpb::MessageType::MsgTimeoutNow {
-                self.checker.record_transfer(message.raft.term);
+                self.checker.record_leadership_transfer(message.raft.term);
             }
             self.send_datagram(broker, to.0, &message);
         }
@@ -273,7 +286,7 @@ impl SimWorld {
             self.coverage.record("announced an unreachable follower");
             self.broadcast(broker, &Response::FollowerUnreachable(follower));
         }
-        self.deliver(broker)?;
+        self.send_deliveries(broker)?;
         self.charge_cpu_time(broker);
         self.check_invariants(broker)?;
         self.handle_membership_change();
@@ -282,22 +295,23 @@ impl SimWorld {
 
     /// Blocks a broker with a slow CPU for the simulated CPU time that it has just used.
     pub(crate) fn charge_cpu_time(&mut self, broker: u64) {
-        let busy_us = std::mem::replace(&mut self.meter, cpu_cost::CostMeter::start()).units() * WORK_UNIT_US;
+        let busy_us =
+            std::mem::replace(&mut self.meter, cpu_cost::CostMeter::start()).units_used() * WORK_UNIT_US;
         if busy_us < BUSY_US_MIN || !self.machine(broker).has_slow_cpu {
             return;
         }
         if busy_us >= LONG_BUSY_US {
             self.coverage.record("busy for longer than a heartbeat interval");
         }
-        self.pause(broker, busy_us);
+        self.pause_broker(broker, busy_us);
     }
 
     /// Starves a broker of CPU until `until`: it alternates between waiting and running for a time slice.
     pub(crate) fn starve_cpu(&mut self, broker: u64, wait_us: u64, until: MonotonicTime) {
         if self.now < until {
-            let wait = within(&mut self.random, (0, wait_us));
-            let turn = within(&mut self.random, TIME_SLICE_US);
-            self.pause(broker, wait);
+            let wait = random_in_range(&mut self.random, (0, wait_us));
+            let turn = random_in_range(&mut self.random, TIME_SLICE_US);
+            self.pause_broker(broker, wait);
             self.schedule_after(wait + turn, SimEvent::WaitForCpu { broker, wait_us, until });
         }
     }
@@ -306,31 +320,31 @@ impl SimWorld {
         let machine = &self.machines[machine_index(broker)];
         let Some(core) = &machine.core else { return Ok(()) };
         self.checker.check_broker(broker, core, &self.machines, &mut self.coverage)?;
-        if !self.checker.skip_archive {
-            self.recorder.topics.check_broker(broker, core, self.checker.archive())?;
+        if !self.checker.skips_entry_payloads {
+            self.recorder.topics.check_broker(broker, core, self.checker.entry_payloads())?;
         }
         // Check log matching against one other broker, which rotates from event to event.
         let all = self.machines.len();
         let other = &self.machines
-            [(machine_index(broker) + 1 + self.summary.events as usize % (all - 1).max(1)) % all];
+            [(machine_index(broker) + 1 + self.summary.event_count as usize % (all - 1).max(1)) % all];
         other.core.as_ref().map_or(Ok(()), |other| check_log_matching(core.log(), other.log()))
     }
 
-    pub(crate) fn handle_written(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
+    pub(crate) fn handle_disk_written(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
         if self.machine_if_running(broker, boot).is_none() {
             return Ok(());
         }
-        match self.machines[machine_index(broker)].write(&mut self.random, self.now) {
+        match self.machines[machine_index(broker)].perform_write(&mut self.random, self.now) {
             Ok(synced_after) => self.schedule_after(synced_after, SimEvent::Synced { broker, boot }),
             Err(_) => return self.crash_on_disk_error(broker),
         }
         Ok(())
     }
 
-    pub(crate) fn handle_synced(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
+    pub(crate) fn handle_disk_synced(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
         let now = self.now;
         let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
-        match machine.sync(now) {
+        match machine.perform_sync(now) {
             Ok(()) => self.schedule_iteration(broker),
             Err(_) => return self.crash_on_disk_error(broker),
         }
@@ -344,7 +358,7 @@ impl SimWorld {
     ) -> Result<(), InvariantViolation> {
         let now = self.now;
         let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
-        let is_reading = machine.is_reading();
+        let is_reading = machine.has_pending_disk_reads();
         match machine.run_background_tasks(now) {
             Ok(_) if machine.disk_is_down() => return self.crash_on_disk_error(broker),
             Ok(true) => self.schedule_iteration(broker),
@@ -366,18 +380,19 @@ impl SimWorld {
     /// Terminates the process of a broker after a disk error.
     pub(crate) fn crash_on_disk_error(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         if !self.machine(broker).disk_is_down() {
-            return violated(format!("broker {broker} reports an error from a working disk"));
+            return violation_error(format!("broker {broker} reports an error from a working disk"));
         }
         self.coverage.record("disk error");
-        let crash = if chance(&mut self.random, 500) { CrashKind::PowerCut } else { CrashKind::Kill };
-        let down_us = within(&mut self.random, (1_000, 1_000_000));
-        self.take_down(broker, crash, Some(down_us));
+        let crash =
+            if chance_per_mille(&mut self.random, 500) { CrashKind::PowerCut } else { CrashKind::Kill };
+        let down_us = random_in_range(&mut self.random, (1_000, 1_000_000));
+        self.take_broker_down(broker, crash, Some(down_us));
         Ok(())
     }
 
     fn send_datagram(&mut self, from: u64, to: u64, message: &PeerMessage) {
         let bytes: Bytes = message.encode().concat().into();
-        charge_send(&bytes);
+        charge_send_cost(&bytes);
         #[cfg(feature = "virtual")]
         if message.raft.get_msg_type() == raft::eraftpb::MessageType::MsgHeartbeat {
             self.last_heartbeat_at = self.now;
@@ -385,10 +400,10 @@ impl SimWorld {
         if let Some(capacity) = self.network.conditions.uplink {
             return self.enqueue_on_uplink(capacity, (from, to), message, bytes);
         }
-        if self.network.is_full(self.now, from, to) {
+        if self.network.is_queue_full(self.now, from, to) {
             return self.coverage.record("peer queue full");
         }
-        for at in self.network.arrivals(&mut self.random, self.now, from, to) {
+        for at in self.network.random_arrival_times(&mut self.random, self.now, from, to) {
             self.schedule_at(at, SimEvent::Datagram { from, to, bytes: bytes.clone() });
         }
     }
@@ -404,12 +419,12 @@ impl SimWorld {
         let message = PeerMessage::decode(bytes).map_err(|error| {
             InvariantViolation(format!("broker {to} cannot decode the message from {from}: {error}"))
         })?;
-        self.losses.record_ack(core, from, &message.raft);
-        core.handle_peer(now, BrokerId(from), message);
+        self.file_losses.record_ack(core, from, &message.raft);
+        core.handle_peer_message(now, BrokerId(from), message);
         if core.is_removed_peer(BrokerId(from)) {
-            let boot = self.machine(from).boot;
-            for at in self.network.arrivals(&mut self.random, self.now, to, from) {
-                let noticed = at + within(&mut self.random, REMOVAL_NOTICE_US);
+            let boot = self.machine(from).boot_count;
+            for at in self.network.random_arrival_times(&mut self.random, self.now, to, from) {
+                let noticed = at + random_in_range(&mut self.random, REMOVAL_NOTICE_US);
                 self.schedule_at(noticed, SimEvent::Removed { broker: from, boot });
             }
         }
@@ -434,7 +449,7 @@ impl SimWorld {
     }
 
     /// Notifies a broker that its connection to a peer broke.
-    pub(crate) fn peer_lost(&mut self, broker: u64, peer: u64) -> Result<(), InvariantViolation> {
+    pub(crate) fn notify_peer_lost(&mut self, broker: u64, peer: u64) -> Result<(), InvariantViolation> {
         if let Some(core) = self.core(broker) {
             core.handle_peer_lost(BrokerId(peer));
             self.schedule_iteration(broker);
@@ -443,9 +458,9 @@ impl SimWorld {
     }
 
     /// Injects a fault, or ends one.
-    pub(crate) fn inject(&mut self, fault: Fault) -> Result<(), InvariantViolation> {
-        self.losses.record_fault(self.now, fault);
-        if self.has_target(fault) {
+    pub(crate) fn inject_fault(&mut self, fault: Fault) -> Result<(), InvariantViolation> {
+        self.file_losses.record_fault(self.now, fault);
+        if self.fault_has_target(fault) {
             self.coverage.record(fault.name());
         }
         match fault {
@@ -453,32 +468,34 @@ impl SimWorld {
                 return self.crash_broker(broker, crash, Some(down_us));
             }
             Fault::CrashFollower { down_us } => {
-                let follower = self.brokers().find(|id| self.is_awake_and(*id, |core| !core.is_leader()));
+                let follower = self.broker_ids().find(|id| self.is_awake_and(*id, |core| !core.is_leader()));
                 return follower.map_or(Ok(()), |id| self.crash_broker(id, CrashKind::Kill, Some(down_us)));
             }
             Fault::CrashAll { crash_kind: crash, down_us } => {
-                for broker in self.brokers() {
+                for broker in self.broker_ids() {
                     self.crash_broker(broker, crash, Some(down_us * broker))?;
                 }
             }
             Fault::Stop { broker, down_us } => self.start_shutdown(broker, Some(down_us)),
-            Fault::Pause { broker, for_us } => self.pause(broker, for_us),
+            Fault::Pause { broker, for_us } => self.pause_broker(broker, for_us),
             Fault::Starve { broker, wait_us, for_us } => {
                 self.starve_cpu(broker, wait_us, self.now + for_us);
             }
             Fault::Isolate { broker, inbound, outbound } => {
-                for other in self.brokers().filter(|other| *other != broker) {
+                for other in self.broker_ids().filter(|other| *other != broker) {
                     if inbound {
-                        self.network.cut(Endpoint::Broker(other), Endpoint::Broker(broker));
+                        self.network.cut_link(Endpoint::Broker(other), Endpoint::Broker(broker));
                     }
                     if outbound {
-                        self.network.cut(Endpoint::Broker(broker), Endpoint::Broker(other));
+                        self.network.cut_link(Endpoint::Broker(broker), Endpoint::Broker(other));
                     }
                 }
             }
-            Fault::CutLink { from, to } => self.network.cut(Endpoint::Broker(from), Endpoint::Broker(to)),
+            Fault::CutLink { from, to } => {
+                self.network.cut_link(Endpoint::Broker(from), Endpoint::Broker(to));
+            }
             Fault::BreakLink { from, to } => self.break_link(from, to),
-            Fault::Heal => self.network.heal(),
+            Fault::Heal => self.network.heal_links(),
             Fault::ChangeNetwork(conditions) => self.network.conditions = conditions,
             Fault::JumpClock { broker, by_us } => {
                 self.session_expiry.on_clock_jump(self.now, by_us);
@@ -487,7 +504,7 @@ impl SimWorld {
             Fault::FillDisk { broker } => self.machine(broker).set_disk_full(true),
             Fault::FreeDisks => self.machines.iter().for_each(|machine| machine.set_disk_full(false)),
             Fault::FailDisk { broker } => self.machines[machine_index(broker)].fail_disk(&mut self.random),
-            Fault::HangDisk { broker, for_us } => self.machine(broker).hangs_until = self.now + for_us,
+            Fault::HangDisk { broker, for_us } => self.machine(broker).disk_hangs_until = self.now + for_us,
             Fault::HangAllDisks { for_us } => {
                 let until = self.now + for_us;
                 self.machines
@@ -499,18 +516,18 @@ impl SimWorld {
             Fault::LoseFiles { broker, kind: what, crash_kind: crash, down_us } => {
                 return self.lose_files(broker, what, crash, down_us);
             }
-            Fault::ResetClient { client } => self.reset_client(client),
+            Fault::ResetClient { client } => self.reset_client_connections(client),
             Fault::RetryStorm { times } => self.inject_retry_storm(times),
             Fault::CutClient { client, broker, inbound } => {
                 let (from, to) = match inbound {
                     true => (Endpoint::Client(client), Endpoint::Broker(broker)),
                     false => (Endpoint::Broker(broker), Endpoint::Client(client)),
                 };
-                self.network.cut(from, to);
+                self.network.cut_link(from, to);
             }
             Fault::SendGarbage { client } => self.send_garbage(client),
             Fault::ReplaceClient { client } => return self.restart_client(client),
-            Fault::Zombie { client, for_us } => return self.make_zombie(client, for_us),
+            Fault::Zombie { client, for_us } => return self.make_zombie_producer(client, for_us),
             Fault::Retire { client } => self.retire_producer(client),
             Fault::PauseClient { client, for_us } => self.pause_client(client, for_us),
             Fault::JumpClientClock { client, by_us } => self.jump_client_clock(client, by_us),
@@ -523,7 +540,7 @@ impl SimWorld {
     }
 
     /// Returns whether the fault would affect anything.
-    fn has_target(&mut self, fault: Fault) -> bool {
+    fn fault_has_target(&mut self, fault: Fault) -> bool {
         match fault {
             Fault::Crash { broker, .. }
             | Fault::Stop { broker, .. }
@@ -531,7 +548,7 @@ impl SimWorld {
             | Fault::JumpClock { broker, .. }
             | Fault::FailDisk { broker }
             | Fault::HangDisk { broker, .. } => self.core(broker).is_some(),
-            Fault::Pause { broker, .. } => self.is_awake(broker),
+            Fault::Pause { broker, .. } => self.is_broker_awake(broker),
             Fault::CrashAll { .. } | Fault::HangAllDisks { .. } => {
                 self.machines.iter().any(|machine| machine.core.is_some())
             }
@@ -566,23 +583,23 @@ impl SimWorld {
         down_us: Option<u64>,
     ) -> Result<(), InvariantViolation> {
         if self.machine(broker).core.is_some() {
-            self.take_down(broker, crash, down_us);
+            self.take_broker_down(broker, crash, down_us);
         }
         Ok(())
     }
 
-    fn take_down(&mut self, broker: u64, crash: CrashKind, down_us: Option<u64>) {
+    fn take_broker_down(&mut self, broker: u64, crash: CrashKind, down_us: Option<u64>) {
         self.coverage.record(match crash {
             CrashKind::PowerCut => "power cut",
             CrashKind::Kill => "process killed",
         });
         self.machines[machine_index(broker)].crash(crash, &mut self.random);
-        self.deferred.remove(&broker);
+        self.deferred_for_brokers.remove(&broker);
         self.network.drop_queued(broker);
         self.summary.crashes += 1;
         self.break_connections_of_broker(broker);
-        for peer in self.brokers().filter(|peer| *peer != broker) {
-            let noticed = within(&mut self.random, (0, 1_000_000));
+        for peer in self.broker_ids().filter(|peer| *peer != broker) {
+            let noticed = random_in_range(&mut self.random, (0, 1_000_000));
             self.schedule_after(noticed, SimEvent::PeerLost { broker: peer, peer: broker });
         }
         if let Some(down_us) = down_us {
@@ -634,26 +651,26 @@ impl SimWorld {
         );
         self.network.drop_in_flight(one, other);
         for (broker, peer) in [(one, other), (other, one)] {
-            let noticed = within(&mut self.random, (0, 1_000_000));
+            let noticed = random_in_range(&mut self.random, (0, 1_000_000));
             self.schedule_after(noticed, SimEvent::PeerLost { broker, peer });
         }
     }
 
     /// Starts a graceful shutdown of a broker. Restarts it after `down_us` microseconds; `None` leaves it down.
     pub(crate) fn start_shutdown(&mut self, broker: u64, down_us: Option<u64>) {
-        let local = self.machines[machine_index(broker)].clock.read(self.now);
+        let local = self.machines[machine_index(broker)].clock.local_time(self.now);
         let Some(core) = self.core(broker) else { return };
         if core.is_leader() {
             core.transfer_leadership(local);
             self.coverage.record("leadership transfer on shutdown");
         }
         self.schedule_iteration(broker);
-        let boot = self.machine(broker).boot;
-        let timeout = within(&mut self.random, LEADERSHIP_TRANSFER_US);
+        let boot = self.machine(broker).boot_count;
+        let timeout = random_in_range(&mut self.random, LEADERSHIP_TRANSFER_US);
         self.schedule_after(timeout, SimEvent::Drain { broker, boot, down_us });
     }
 
-    pub(crate) fn drain(
+    pub(crate) fn drain_broker(
         &mut self,
         broker: u64,
         boot: u64,
@@ -667,7 +684,7 @@ impl SimWorld {
         Ok(())
     }
 
-    pub(crate) fn stop(
+    pub(crate) fn stop_broker(
         &mut self,
         broker: u64,
         boot: u64,
@@ -679,19 +696,19 @@ impl SimWorld {
         self.crash_broker(broker, CrashKind::Kill, down_us)
     }
 
-    fn pause(&mut self, broker: u64, for_us: u64) {
-        if !self.is_awake(broker) {
+    fn pause_broker(&mut self, broker: u64, for_us: u64) {
+        if !self.is_broker_awake(broker) {
             return;
         }
         let machine = self.machine(broker);
-        machine.paused = true;
-        let boot = machine.boot;
+        machine.is_paused = true;
+        let boot = machine.boot_count;
         self.schedule_after(for_us, SimEvent::Resume { broker, boot });
     }
 
-    pub(crate) fn resume(&mut self, broker: u64) -> Result<(), InvariantViolation> {
-        self.machine(broker).paused = false;
-        for event in self.deferred.remove(&broker).unwrap_or_default() {
+    pub(crate) fn resume_broker(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+        self.machine(broker).is_paused = false;
+        for event in self.deferred_for_brokers.remove(&broker).unwrap_or_default() {
             self.dispatch(event)?;
         }
         Ok(())
@@ -699,12 +716,12 @@ impl SimWorld {
 }
 
 /// Charges the simulated CPU cost of sending these bytes.
-pub(crate) fn charge_send(bytes: &Bytes) {
-    cpu_cost::spend((bytes.len() / BYTES_PER_WORK_UNIT) as u64);
+pub(crate) fn charge_send_cost(bytes: &Bytes) {
+    cpu_cost::charge_units((bytes.len() / BYTES_PER_WORK_UNIT) as u64);
 }
 
 /// Returns the message of an error, followed by those of its sources.
-fn with_causes(error: &dyn Error) -> String {
+fn format_error_chain(error: &dyn Error) -> String {
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

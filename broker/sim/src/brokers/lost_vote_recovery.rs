@@ -9,15 +9,15 @@
 //! may cut the transfer short after any chunk.
 
 use sequor_broker::core::{BrokerCore, VoteRecovery};
-use sequor_wal::{EntryId, Vote, mark_end_lost};
+use sequor_wal::{EntryId, Vote, mark_log_end_lost};
 
 use super::{
     cluster::machine_index,
     machine::{DurableState, identity, incarnation},
 };
 use crate::{
-    checks::invariants::{InvariantViolation, violated},
-    random::chance,
+    checks::invariants::{InvariantViolation, violation_error},
+    random::chance_per_mille,
     world::{SimEvent, SimWorld},
 };
 
@@ -35,49 +35,49 @@ impl SimWorld {
     /// Schedules the recovery of a broker that has lost its newest segments.
     pub(crate) fn start_log_tail_recovery(&mut self, broker: u64) {
         let machine = self.machine(broker);
-        (machine.halted, machine.has_lost_log_tail) = (true, true);
-        mark_end_lost(machine.disk()).expect("no disk fails in this profile");
+        (machine.is_halted, machine.has_lost_log_tail) = (true, true);
+        mark_log_end_lost(machine.disk()).expect("no disk fails in this profile");
         self.schedule_after(QUERY_INTERVAL_US, SimEvent::RecoverLogTail { broker });
     }
 
     /// Queries the peers, and fetches the most up-to-date log once all of them have responded.
     pub(crate) fn recover_log_tail(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         let machine = &self.machines[machine_index(broker)];
-        let mut lost_vote = machine.lost_vote.clone().unwrap_or_else(|| machine.initial_vote_recovery());
+        let mut lost_vote = machine.vote_recovery.clone().unwrap_or_else(|| machine.initial_vote_recovery());
         self.query_peers(&mut lost_vote);
-        let (vote, best) = (lost_vote.vote(), lost_vote.most_up_to_date_log());
-        self.machine(broker).lost_vote = Some(lost_vote);
+        let (vote, best) = (lost_vote.safe_vote(), lost_vote.most_up_to_date_log());
+        self.machine(broker).vote_recovery = Some(lost_vote);
         self.schedule_after(QUERY_INTERVAL_US, SimEvent::RecoverLogTail { broker });
         let (Some(vote), Some((peer, end))) = (vote, best) else { return Ok(()) };
         let Some(other) = self.machines[machine_index(peer.0)].core.as_ref() else { return Ok(()) };
         let machine = &self.machines[machine_index(broker)];
         let mut truncated = machine.open_truncated_log();
         let is_enough = |last: EntryId| (last.term, last.index) >= (end.term, end.index);
-        let mut last = truncated.committed().expect("no disk fails in this profile");
-        while !is_enough(truncated.last()) {
-            let logs_match = other.log().position(last.index).ok().flatten() == Some(last);
-            let entries = other.log().entries(last.index + 1, other.log().durable() + 1, CHUNK_BYTES);
+        let mut last = truncated.last_committed_entry().expect("no disk fails in this profile");
+        while !is_enough(truncated.last_entry_id()) {
+            let logs_match = other.log().entry_id(last.index).ok().flatten() == Some(last);
+            let entries = other.log().entries(last.index + 1, other.log().durable_index() + 1, CHUNK_BYTES);
             let entries = entries.ok().filter(|entries| logs_match && !entries.is_empty());
             // The peer has not synced the entries yet, or its log has changed.
             let Some(entries) = entries else { return Ok(()) };
             last = truncated.append(last, entries).expect("no disk fails in this profile");
-            if chance(&mut self.random, CRASHES_PER_MILLE) && self.now < self.fault_phase_end {
+            if chance_per_mille(&mut self.random, CRASHES_PER_MILLE) && self.now < self.fault_phase_end {
                 machine.disk().crash(last.index);
-                self.machine(broker).lost_vote = None;
+                self.machine(broker).vote_recovery = None;
                 self.coverage.record("crashed during log tail recovery");
                 return Ok(());
             }
         }
-        let vote = Vote { term: vote.term.max(truncated.latest_term()), ..vote };
-        let expected = DurableState { last: Some(truncated.last()), vote };
+        let vote = Vote { term: vote.term.max(truncated.highest_durable_term()), ..vote };
+        let expected = DurableState { last_entry: Some(truncated.last_entry_id()), vote };
         truncated
             .finish(&identity(broker, Some(incarnation(broker))), vote)
             .expect("no disk fails in this profile");
         let machine = self.machine(broker);
         machine.set_expected_durable_state(expected);
-        (machine.halted, machine.has_lost_log_tail, machine.lost_vote) = (false, false, None);
+        (machine.is_halted, machine.has_lost_log_tail, machine.vote_recovery) = (false, false, None);
         self.coverage.record("recovered the log tail");
-        self.start(broker)
+        self.start_broker(broker)
     }
 
     /// Queries the peers that have not responded yet. Some responses are dropped.
@@ -86,9 +86,9 @@ impl SimWorld {
             let machine = &self.machines[machine_index(peer.0)];
             let running =
                 machine.core.as_ref().filter(|_| machine.is_awake()).and_then(BrokerCore::raft_state_report);
-            let recovering = || machine.lost_vote.as_ref().filter(|_| !machine.has_lost_log_tail);
+            let recovering = || machine.vote_recovery.as_ref().filter(|_| !machine.has_lost_log_tail);
             if let Some(report) = running.or_else(|| Some(recovering()?.own_report().clone()))
-                && chance(&mut self.random, RESPONSES_PER_MILLE)
+                && chance_per_mille(&mut self.random, RESPONSES_PER_MILLE)
             {
                 lost_vote.record_report(peer, report);
             }
@@ -104,30 +104,30 @@ impl SimWorld {
     pub(crate) fn recover_vote(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         // Give up after the fault phase, because a broker that restarts so late cannot catch up before the run ends.
         let Some(mut lost_vote) =
-            self.machine(broker).lost_vote.take().filter(|_| self.now < self.fault_phase_end)
+            self.machine(broker).vote_recovery.take().filter(|_| self.now < self.fault_phase_end)
         else {
             return Ok(());
         };
         self.query_peers(&mut lost_vote);
-        let Some(vote) = lost_vote.vote() else {
-            self.machine(broker).lost_vote = Some(lost_vote);
+        let Some(vote) = lost_vote.safe_vote() else {
+            self.machine(broker).vote_recovery = Some(lost_vote);
             self.schedule_vote_recovery(broker);
             return Ok(());
         };
         let machine = self.machine(broker);
-        let synced = machine.synced();
+        let synced = machine.durable_state();
         // A lower term is safe if the broker had voted for itself: no other broker can have won that term with its
         // vote.
         if vote.term < synced.vote.term && synced.vote.voted_for != broker {
-            return violated(format!(
+            return violation_error(format!(
                 "broker {broker} had synced {:?}, lost its vote, and continues with {vote:?}",
                 synced.vote
             ));
         }
         machine.restore_vote(vote);
         machine.set_expected_durable_state(DurableState { vote, ..synced });
-        machine.halted = false;
+        machine.is_halted = false;
         self.coverage.record("voted again after its vote was lost");
-        self.start(broker)
+        self.start_broker(broker)
     }
 }

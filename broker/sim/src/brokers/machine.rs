@@ -23,7 +23,7 @@ use crate::{
         bit_rot::{self, CorruptedFiles},
         data_dir_file_names::{IDENTITY_FILE, VOTE_FILE},
     },
-    random::{chance, within},
+    random::{chance_per_mille, random_in_range},
 };
 
 /// Maximum election timeout of a follower with [`MachineConfig::SMALL`], in microseconds.
@@ -55,7 +55,7 @@ impl MachineConfig {
         block_bytes_max: 16 << 10,
         tick_us: 10_000,
         timing: RaftTiming { heartbeat_ticks: 3, election_ticks: 15 },
-        retention: RetentionPolicy { bytes: None, age_ms: None },
+        retention: RetentionPolicy { keep_bytes: None, age_ms: None },
     };
 
     /// The timers of `SMALL`, with segments that can hold the largest entry.
@@ -89,7 +89,7 @@ pub(crate) enum CrashKind {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DurableState {
     /// The last synced entry at the time of the crash.
-    pub(crate) last: Option<EntryId>,
+    pub(crate) last_entry: Option<EntryId>,
     /// The last vote that is known to be synced, or that recovery reported as synced.
     pub(crate) vote: Vote,
 }
@@ -103,15 +103,15 @@ pub(crate) struct SimMachine {
     disk: MemoryDisk,
     initial_state: CoreStartupState,
     /// Entries between two checkpoints; `None` if the broker writes none.
-    pub(crate) checkpoint_interval: Option<u64>,
+    pub(crate) checkpoint_interval_entries: Option<u64>,
     /// The index of the newest checkpoint.
     newest_checkpoint: Index,
     pending_checkpoint: Option<CoreStartupState>,
     /// Number of times that the broker has been started. Events from an earlier start are discarded.
-    pub(crate) boot: u64,
+    pub(crate) boot_count: u64,
     pub(crate) core: Option<BrokerCore>,
     /// The broker is frozen, as after SIGSTOP.
-    pub(crate) paused: bool,
+    pub(crate) is_paused: bool,
     pub(crate) iteration_scheduled: bool,
     /// When the broker next measures the round-trip times to its peers.
     pub(crate) next_round_trip_sample: MonotonicTime,
@@ -124,24 +124,24 @@ pub(crate) struct SimMachine {
     /// The last synced index at the crash, if `synced_entries` could not be read from the disk; otherwise 0. Every
     /// entry up to it is assumed to be durable.
     assumed_synced_index: Index,
-    synced: DurableState,
+    durable_state: DurableState,
     /// Every sync of this disk is slow.
     pub(crate) has_slow_disk: bool,
     /// Whether the broker's computations take simulated time, as on a slow CPU. Otherwise they are instantaneous.
     pub(crate) has_slow_cpu: bool,
     /// Until this time, each disk operation has a latency from `HUNG_DISK_US`.
-    pub(crate) hangs_until: MonotonicTime,
+    pub(crate) disk_hangs_until: MonotonicTime,
     /// All disk operations block until this time, and then finish with their usual latency.
     pub(crate) disk_blocked_until: MonotonicTime,
     pub(super) corruption: CorruptedFiles,
     /// The vote file as it was at the last start.
-    older_vote: Vec<u8>,
+    previous_vote_file: Vec<u8>,
     /// The broker has not joined the cluster yet, and is not started.
     pub(crate) awaits_join: bool,
     /// The broker has detected data loss or its removal from the cluster, and will not run again.
-    pub(crate) halted: bool,
+    pub(crate) is_halted: bool,
     /// The state of vote recovery, if the broker has lost its vote.
-    pub(crate) lost_vote: Option<VoteRecovery>,
+    pub(crate) vote_recovery: Option<VoteRecovery>,
     /// The broker has lost its newest log segments.
     pub(crate) has_lost_log_tail: bool,
     /// The snapshot transfer in progress, if the broker has shut down its core to receive one.
@@ -149,7 +149,7 @@ pub(crate) struct SimMachine {
     /// The last synced entry of a log that a snapshot has replaced, until the broker has started.
     pub(super) replaced_log_end: Option<EntryId>,
     /// The disk has lost entries that the broker had acknowledged to a leader. The broker must detect that.
-    pub(crate) must_detect_loss: bool,
+    pub(crate) must_detect_data_loss: bool,
 }
 
 /// The reason why a broker fails to start.
@@ -199,12 +199,12 @@ impl SimMachine {
             config,
             disk,
             initial_state: CoreStartupState::initial(CLUSTER, initial_config),
-            checkpoint_interval: Some(CHECKPOINT_ENTRIES),
+            checkpoint_interval_entries: Some(CHECKPOINT_ENTRIES),
             newest_checkpoint: 0,
             pending_checkpoint: None,
-            boot: 0,
+            boot_count: 0,
             core: None,
-            paused: false,
+            is_paused: false,
             iteration_scheduled: false,
             next_round_trip_sample: MonotonicTime(0),
             write_task: None,
@@ -213,20 +213,20 @@ impl SimMachine {
             backup_reads: Vec::new(),
             synced_entries: Vec::new(),
             assumed_synced_index: 0,
-            synced: DurableState::default(),
+            durable_state: DurableState::default(),
             has_slow_disk: false,
             has_slow_cpu: false,
-            hangs_until: MonotonicTime(0),
+            disk_hangs_until: MonotonicTime(0),
             disk_blocked_until: MonotonicTime(0),
             corruption: CorruptedFiles::default(),
-            older_vote: Vec::new(),
+            previous_vote_file: Vec::new(),
             awaits_join: false,
-            halted: false,
-            lost_vote: None,
+            is_halted: false,
+            vote_recovery: None,
             has_lost_log_tail: false,
             snapshot_receiver: None,
             replaced_log_end: None,
-            must_detect_loss: false,
+            must_detect_data_loss: false,
         }
     }
 
@@ -244,33 +244,39 @@ impl SimMachine {
         if snapshot_install::is_pending(&*disk)? {
             self.corruption.clear_segments(|_| true);
             // A snapshot replaces the log, so it need not contain what the old log had synced.
-            self.replaced_log_end = self.synced.last.take().or(self.replaced_log_end);
+            self.replaced_log_end = self.durable_state.last_entry.take().or(self.replaced_log_end);
             snapshot_install::finish(&disk)?;
         }
         if snapshot_install::is_log_discarded(&*disk)? {
             return Err(StartError::LogDiscarded);
         }
-        let start = self.newest_state(&self.disk)?;
+        let start = self.load_newest_state(&self.disk)?;
         // A real broker does not read the segments in its segment table at startup, and leaves them to the scrub. In
         // the simulation, startup must detect bit rot in them, so the table is ignored if there is corruption.
         let table = start.segments().filter(|_| self.corruption.is_empty());
-        let RecoveredLog { log, commit, vote } =
-            open_with_table(table, start.position(), disk, &identity, self.config.wal_settings(), |_, _| {})?;
+        let RecoveredLog { log, commit_index, vote } = open_with_table(
+            table,
+            start.last_entry(),
+            disk,
+            &identity,
+            self.config.wal_settings(),
+            |_, _| {},
+        )?;
         let settings = self.settings(incarnation, seed);
         if let RecoveredVote::Corrupt(damage) = vote {
-            let core = BrokerCore::new(settings, start, log, commit, MonotonicTime(0));
+            let core = BrokerCore::new(settings, start, log, commit_index, MonotonicTime(0));
             return Err(StartError::Vote(damage, core.into_vote_recovery().into()));
         }
         self.corruption.clear_vote();
-        self.older_vote = self.disk.image(VOTE_FILE).unwrap_or_default();
-        self.boot += 1;
+        self.previous_vote_file = self.disk.file_content(VOTE_FILE).unwrap_or_default();
+        self.boot_count += 1;
         self.evict_page_cache();
-        self.newest_checkpoint = start.index();
+        self.newest_checkpoint = start.last_index();
         assert!(
             log.first_index() <= start.log_start_upper_bound(),
             "files are missing, or the checkpoint is wrong about the start of the log"
         );
-        self.core = Some(BrokerCore::new(settings, start, log, commit, self.clock.read(now)));
+        self.core = Some(BrokerCore::new(settings, start, log, commit_index, self.clock.local_time(now)));
         Ok(())
     }
 
@@ -295,7 +301,7 @@ impl SimMachine {
     }
 
     /// Loads the newest checkpoint, or returns the cluster's initial state if there is none.
-    pub(super) fn newest_state(&self, disk: &MemoryDisk) -> Result<CoreStartupState, CheckpointError> {
+    pub(super) fn load_newest_state(&self, disk: &MemoryDisk) -> Result<CoreStartupState, CheckpointError> {
         let newest = Checkpoint::load_latest(disk)?;
         let start = newest.map(|newest| {
             CoreStartupState::from_checkpoint(&newest).expect("the checkpoint was written completely")
@@ -320,14 +326,14 @@ impl SimMachine {
     /// Crashes the broker.
     pub(crate) fn crash(&mut self, crash_kind: CrashKind, random: &mut ChaCha8Rng) {
         let Some(core) = self.core.take() else { return self.crash_disk(crash_kind, random) };
-        let (durable, applied) = (core.log().durable(), core.applied_index());
-        self.synced.last = core.log().position(durable).ok().flatten();
+        let (durable, applied) = (core.log().durable_index(), core.applied_index());
+        self.durable_state.last_entry = core.log().entry_id(durable).ok().flatten();
         // Record the synced entries that the broker has not applied. A failed disk serves no more reads, so in that
         // case read them from a copy of its durable contents, unless that is corrupt.
-        let kept = self.disk.is_down().then(|| self.log_after_power_cut());
+        let kept = self.disk.has_fault_fired().then(|| self.log_after_power_cut());
         let position = |index| match &kept {
-            Some(log) => log.as_ref()?.position(index).ok().flatten(),
-            None => core.log().position(index).ok().flatten(),
+            Some(log) => log.as_ref()?.entry_id(index).ok().flatten(),
+            None => core.log().entry_id(index).ok().flatten(),
         };
         let confirmed: Option<Vec<_>> = (applied + 1..=durable).map(position).collect();
         self.assumed_synced_index = if confirmed.is_none() { durable } else { 0 };
@@ -337,7 +343,7 @@ impl SimMachine {
         self.disk_reads.clear();
         self.backup_reads.clear();
         self.pending_checkpoint = None;
-        self.paused = false;
+        self.is_paused = false;
         self.iteration_scheduled = false;
         self.next_round_trip_sample = MonotonicTime(0);
         self.crash_disk(crash_kind, random);
@@ -347,13 +353,13 @@ impl SimMachine {
         let seed = random.next_u64();
         match crash_kind {
             CrashKind::PowerCut => self.disk.crash(seed),
-            CrashKind::Kill => self.disk.kill(),
+            CrashKind::Kill => self.disk.simulate_process_kill(),
         }
     }
 
     /// Returns whether the disk has failed. It keeps failing until the next crash.
     pub(crate) fn disk_is_down(&self) -> bool {
-        self.disk.is_down()
+        self.disk.has_fault_fired()
     }
 
     /// Returns whether a write task is in progress.
@@ -364,7 +370,7 @@ impl SimMachine {
 
     /// Returns whether the broker is running and not paused.
     pub(crate) fn is_awake(&self) -> bool {
-        self.core.is_some() && !self.paused
+        self.core.is_some() && !self.is_paused
     }
 
     /// Returns whether the broker reports exactly this entry as synced, or did so before it crashed. Valid only for an
@@ -373,27 +379,27 @@ impl SimMachine {
         let Some(core) = &self.core else {
             return self.synced_entries.contains(&entry) || entry.index <= self.assumed_synced_index;
         };
-        let found = core.log().position(entry.index).ok().flatten();
-        core.log().durable() >= entry.index && found == Some(entry)
+        let found = core.log().entry_id(entry.index).ok().flatten();
+        core.log().durable_index() >= entry.index && found == Some(entry)
     }
 
     /// Returns whether recovery would find the entry after a power failure that loses all unsynced data.
     pub(crate) fn survives_power_cut(&self, entry: EntryId) -> bool {
-        self.log_after_power_cut().is_some_and(|log| log.position(entry.index).ok().flatten() == Some(entry))
+        self.log_after_power_cut().is_some_and(|log| log.entry_id(entry.index).ok().flatten() == Some(entry))
     }
 
     /// Returns the log that recovery would find after a power failure that loses all unsynced data.
     fn log_after_power_cut(&self) -> Option<Log> {
         let disk = self.disk.durable_copy();
         let identity = BrokerIdentity::load(&disk).ok()?;
-        let state = self.newest_state(&disk).ok()?.position();
+        let state = self.load_newest_state(&disk).ok()?.last_entry();
         let settings = self.config.wal_settings();
         Some(open_trimmed(state, Arc::new(disk), &identity, settings, |_, _| {}).ok()?.log)
     }
 
     /// Returns the state that was synced when the broker last ran.
-    pub(crate) fn synced(&self) -> DurableState {
-        self.synced
+    pub(crate) fn durable_state(&self) -> DurableState {
+        self.durable_state
     }
 
     pub(crate) fn disk(&self) -> &MemoryDisk {
@@ -402,31 +408,32 @@ impl SimMachine {
 
     /// Sets the state that the next start must recover, after the disk has undetectably lost synced data.
     pub(crate) fn set_expected_durable_state(&mut self, expected: DurableState) {
-        self.synced = expected;
+        self.durable_state = expected;
     }
 
     /// Treats the vote that the broker recovered at its start as synced, as the core does.
     pub(crate) fn mark_vote_synced(&mut self) {
-        self.synced.vote = self.core.as_ref().map_or(self.synced.vote, |core| core.log().vote());
+        self.durable_state.vote =
+            self.core.as_ref().map_or(self.durable_state.vote, |core| core.log().vote());
     }
 
     /// Collects the pending disk tasks from the core. If a write task starts, returns how long the write takes, in
     /// microseconds.
     pub(crate) fn start_disk_tasks(&mut self, random: &mut ChaCha8Rng, now: MonotonicTime) -> Option<u64> {
-        let local = self.clock.read(now);
+        let local = self.clock.local_time(now);
         let core = self.core.as_mut()?;
-        while let Some(task) = core.poll_preallocate(local) {
+        while let Some(task) = core.poll_preallocate_task(local) {
             self.preallocate_tasks.push(task);
         }
         self.disk_reads.extend(std::iter::from_fn(|| core.poll_disk_read()));
         self.backup_reads.extend(std::iter::from_fn(|| core.poll_backup_read()));
         let share =
             core.log().last_index().saturating_sub(core.log().first_index()) / CHECKPOINT_GROWTH_DIVISOR;
-        if let Some(every) = self.checkpoint_interval
+        if let Some(every) = self.checkpoint_interval_entries
             && self.pending_checkpoint.is_none()
             && core.is_checkpoint_due(self.newest_checkpoint, every.max(share))
         {
-            self.pending_checkpoint = core.freeze().ok();
+            self.pending_checkpoint = core.capture_state().ok();
             // A run is too short for a segment to grow old.
             if core.applied_index().is_multiple_of(5) {
                 core.roll_segment();
@@ -438,25 +445,32 @@ impl SimMachine {
         self.write_task = core.poll_write_task(local);
         let write_task = self.write_task.as_ref()?;
         // If a vote comes with a block, the vote is synced before the block is written.
-        let syncs_vote = write_task.has_vote() && write_task.bytes() > 0;
-        Some(self.disk_us(random, now) + if syncs_vote { self.slow_sync_us(random) } else { 0 })
+        let syncs_vote = write_task.has_vote() && write_task.block_bytes() > 0;
+        Some(
+            self.random_disk_latency_us(random, now)
+                + if syncs_vote { self.extra_sync_latency_us(random) } else { 0 },
+        )
     }
 
     /// Performs the write of the current write task. Returns how long its sync takes, in microseconds.
-    pub(crate) fn write(&mut self, random: &mut ChaCha8Rng, now: MonotonicTime) -> Result<u64, SyncError> {
+    pub(crate) fn perform_write(
+        &mut self,
+        random: &mut ChaCha8Rng,
+        now: MonotonicTime,
+    ) -> Result<u64, SyncError> {
         if let Some(write_task) = &self.write_task {
             write_task.write()?;
         }
-        Ok(self.disk_us(random, now) + self.slow_sync_us(random))
+        Ok(self.random_disk_latency_us(random, now) + self.extra_sync_latency_us(random))
     }
 
     /// Syncs the current write task, and reports its completion to the core.
-    pub(crate) fn sync(&mut self, now: MonotonicTime) -> Result<(), SyncError> {
+    pub(crate) fn perform_sync(&mut self, now: MonotonicTime) -> Result<(), SyncError> {
         if let (Some(write_task), Some(core)) = (self.write_task.take(), self.core.as_mut()) {
-            core.handle_synced(self.clock.read(now), write_task.sync()?);
+            core.handle_write_completion(self.clock.local_time(now), write_task.sync()?);
             let log = core.log();
             if log.durable_generation() == log.generation() {
-                self.synced.vote = log.vote();
+                self.durable_state.vote = log.vote();
             }
         }
         Ok(())
@@ -467,7 +481,7 @@ impl SimMachine {
         self.disk.set_full(false);
         self.disk.clear_faults();
         self.core.iter_mut().for_each(|core| core.inject_panics("", 0));
-        self.hangs_until = MonotonicTime(0);
+        self.disk_hangs_until = MonotonicTime(0);
         self.disk_blocked_until = MonotonicTime(0);
     }
 
@@ -478,11 +492,11 @@ impl SimMachine {
 
     /// Makes one of the next few writes or syncs fail.
     pub(crate) fn fail_disk(&self, random: &mut ChaCha8Rng) {
-        let n = within(random, (1, 4));
-        if chance(random, 500) {
-            self.disk.fail_sync(n);
+        let n = random_in_range(random, (1, 4));
+        if chance_per_mille(random, 500) {
+            self.disk.fail_nth_sync(n);
         } else {
-            self.disk.fail_write(n);
+            self.disk.fail_nth_write(n);
         }
     }
 
@@ -496,7 +510,7 @@ impl SimMachine {
         debug_assert!(self.core.is_none(), "the broker must be stopped");
         let corrupted = match is_log_only {
             true => bit_rot::inject_into_log(&self.disk, random)?,
-            false => bit_rot::inject(&self.disk, &self.corruption, &self.older_vote, random)?,
+            false => bit_rot::inject(&self.disk, &self.corruption, &self.previous_vote_file, random)?,
         };
         let label = corrupted.label;
         self.corruption.add(corrupted);
@@ -509,7 +523,7 @@ impl SimMachine {
     }
 
     /// Returns whether the broker can read its whole log, and still has its identity.
-    pub(crate) fn is_intact(&self) -> bool {
+    pub(crate) fn is_data_intact(&self) -> bool {
         let is_itself = BrokerIdentity::load(&self.disk)
             .is_ok_and(|it| it == identity(self.id, Some(incarnation(self.id))));
         let log = self.core.as_ref().map(BrokerCore::log);
@@ -522,25 +536,25 @@ impl SimMachine {
     /// Returns whether the broker has tasks for its background threads.
     pub(crate) fn has_background_tasks(&self) -> bool {
         !self.preallocate_tasks.is_empty()
-            || self.is_reading()
+            || self.has_pending_disk_reads()
             || !self.backup_reads.is_empty()
             || self.pending_checkpoint.is_some()
     }
 
     /// Empties the page cache, in every second run of the broker. In the others, all pages are resident.
     fn evict_page_cache(&self) {
-        self.disk.set_cold(self.boot.is_multiple_of(2));
+        self.disk.set_page_cache_cold(self.boot_count.is_multiple_of(2));
     }
 
     /// Returns whether disk reads are pending.
-    pub(crate) fn is_reading(&self) -> bool {
+    pub(crate) fn has_pending_disk_reads(&self) -> bool {
         !self.disk_reads.is_empty()
     }
 
     /// Runs the background tasks: preallocates segments, reads from disk, writes a checkpoint, and deletes obsolete
     /// files. Returns whether a preallocation or a read completed, so that the core needs another iteration.
     pub(crate) fn run_background_tasks(&mut self, now: MonotonicTime) -> Result<bool, SyncError> {
-        let local = self.clock.read(now);
+        let local = self.clock.local_time(now);
         let completions: Vec<_> = self.disk_reads.drain(..).map(|disk_read| disk_read.run()).collect();
         // Sometimes the pages are evicted again before the core has used them.
         if now.0.is_multiple_of(3) {
@@ -562,7 +576,7 @@ impl SimMachine {
             if let Ok((retention_bounds, _)) = saved
                 && Checkpoint::prune(&self.disk, CHECKPOINTS_KEPT).is_ok()
             {
-                self.newest_checkpoint = state.index();
+                self.newest_checkpoint = state.last_index();
                 core.handle_checkpoint(retention_bounds);
             }
         }
@@ -577,17 +591,17 @@ impl SimMachine {
     }
 
     /// Returns the extra latency of a sync in microseconds, or 0 if the disk is not slow.
-    fn slow_sync_us(&self, random: &mut ChaCha8Rng) -> u64 {
-        if self.has_slow_disk { within(random, SLOW_SYNC_US) } else { 0 }
+    fn extra_sync_latency_us(&self, random: &mut ChaCha8Rng) -> u64 {
+        if self.has_slow_disk { random_in_range(random, SLOW_SYNC_US) } else { 0 }
     }
 
     /// Returns a random latency for a disk operation, in microseconds: usually short, sometimes long.
-    fn disk_us(&self, random: &mut ChaCha8Rng, now: MonotonicTime) -> u64 {
-        let usual = within(random, DISK_US);
-        let slow = chance(random, 5);
-        let hung = within(random, HUNG_DISK_US);
-        match now < self.hangs_until {
-            _ if now < self.disk_blocked_until => self.disk_blocked_until.since(now) + usual,
+    fn random_disk_latency_us(&self, random: &mut ChaCha8Rng, now: MonotonicTime) -> u64 {
+        let usual = random_in_range(random, DISK_US);
+        let slow = chance_per_mille(random, 5);
+        let hung = random_in_range(random, HUNG_DISK_US);
+        match now < self.disk_hangs_until {
+            _ if now < self.disk_blocked_until => self.disk_blocked_until.micros_since(now) + usual,
             true => hung,
             false if slow => usual * 50,
             false => usual,
@@ -630,7 +644,7 @@ mod tests {
                 .corruption
                 .add(bit_rot::Corruption { file: VOTE_FILE.into(), label: "bit rot: zeroed sector" });
         });
-        machine.disk.fail_write(1);
+        machine.disk.fail_nth_write(1);
         machine.restore_vote(Vote { term: 1, voted_for: 1 });
         machine.crash(CrashKind::PowerCut, &mut random);
         let error = machine.start(&mut random, now).unwrap_err();
@@ -660,24 +674,24 @@ mod tests {
             if !has_work {
                 continue;
             }
-            machine.write(&mut random, now).unwrap();
-            match machine.write_task.as_ref().and_then(WriteTask::range) {
+            machine.perform_write(&mut random, now).unwrap();
+            match machine.write_task.as_ref().and_then(WriteTask::index_range) {
                 Some((_, last)) => {
-                    break machine.core.as_ref().unwrap().log().position(last).unwrap().unwrap();
+                    break machine.core.as_ref().unwrap().log().entry_id(last).unwrap().unwrap();
                 }
-                None => machine.sync(now).unwrap(),
+                None => machine.perform_sync(now).unwrap(),
             }
         };
         assert!(
             !machine.reports_durable(entry) && !machine.survives_power_cut(entry),
             "the entry is written, but not synced"
         );
-        machine.sync(now).unwrap();
+        machine.perform_sync(now).unwrap();
         assert!(machine.reports_durable(entry) && machine.survives_power_cut(entry));
-        let other = EntryId { chain: entry.chain ^ 1, ..entry };
+        let other = EntryId { chained_crc: entry.chained_crc ^ 1, ..entry };
         assert!(!machine.reports_durable(other) && !machine.survives_power_cut(other));
         // The broker has not applied the entry when its disk fails, which also ends the broker.
-        machine.disk.fail_sync(1);
+        machine.disk.fail_nth_sync(1);
         assert!(machine.disk.create("a", 512, &IoPriority::high()).is_err() && machine.disk_is_down());
         machine.crash(CrashKind::PowerCut, &mut random);
         assert!(

@@ -8,7 +8,7 @@ use sequor_wal::{Disk, Entry, EntryId, Index, RepairError, RepairPlan, read_gap_
 
 use super::{cluster::machine_index, snapshot_transfer::is_disk_full};
 use crate::{
-    checks::invariants::{InvariantViolation, violated},
+    checks::invariants::{InvariantViolation, violation_error},
     world::{SimEvent, SimWorld},
 };
 
@@ -38,15 +38,15 @@ impl SimWorld {
                     &machine.identity(),
                     machine.config.wal_settings(),
                 );
-                return self.continue_transfer(broker, peer, step);
+                return self.continue_snapshot_transfer(broker, peer, step);
             }
             _ if self.machine(broker).disk_is_down() => return self.crash_on_disk_error(broker),
             Err(error) if !is_disk_full(&error) => {
-                return violated(format!("broker {broker} cannot repair {file}: {error}"));
+                return violation_error(format!("broker {broker} cannot repair {file}: {error}"));
             }
             // In a run without checkpoints, no snapshot can replace corrupt entries that were never committed.
-            Ok(RepairAttempt::Blocked) if self.machine(broker).checkpoint_interval.is_none() => {
-                self.machine(broker).halted = true;
+            Ok(RepairAttempt::Blocked) if self.machine(broker).checkpoint_interval_entries.is_none() => {
+                self.machine(broker).is_halted = true;
             }
             Ok(RepairAttempt::Blocked) | Err(_) => self.retry_start(broker),
         }
@@ -58,8 +58,8 @@ impl SimWorld {
         let machine = self.machine(broker);
         let disk = machine.disk().clone();
         let identity = machine.identity();
-        let Ok(state) = machine.newest_state(&disk) else { return Ok(RepairAttempt::Blocked) };
-        let mut plan = RepairPlan::plan(&disk, &identity, state.entry_before_segment(file), file)?;
+        let Ok(state) = machine.load_newest_state(&disk) else { return Ok(RepairAttempt::Blocked) };
+        let mut plan = RepairPlan::for_segment(&disk, &identity, state.entry_before_segment(file), file)?;
         let mut adopted = None;
         let entries = 'fetch: loop {
             let missing = match self.fetch_gaps(&plan, &peers) {
@@ -68,7 +68,7 @@ impl SimWorld {
             };
             for source in std::iter::once(broker).chain(peers.iter().copied()) {
                 let snapshot = match source == broker {
-                    true => Snapshot::newest(&disk).ok().flatten(),
+                    true => Snapshot::load_newest(&disk).ok().flatten(),
                     false => self.request_snapshot(broker, source, missing)?,
                 };
                 let Some(snapshot) = snapshot else { continue };
@@ -89,8 +89,8 @@ impl SimWorld {
         if let Some(snapshot) = &adopted {
             snapshot.adopt_checkpoint(&disk, &identity)?;
         }
-        let rewritten = plan.file();
-        plan.write(&disk, &mut entries.into_iter())?;
+        let rewritten = plan.file_name();
+        plan.execute(&disk, &mut entries.into_iter())?;
         self.coverage.record(if adopted.is_some() { "repair trimmed the log" } else { "repaired a segment" });
         let names = disk.list().unwrap_or_default();
         self.machine(broker).corruption.clear_segments(|file| *file == rewritten || !names.contains(file));
@@ -105,7 +105,7 @@ impl SimWorld {
             let mut copies = disks.filter_map(|disk| read_gap_entries(disk, gap, usize::MAX).ok());
             let mut missing = gap.prev_entry.index + 1;
             let complete = copies.find(|copy| {
-                let last = copy.iter().fold(gap.prev_entry, EntryId::advance);
+                let last = copy.iter().fold(gap.prev_entry, EntryId::successor);
                 missing = missing.max(gap.last_entry.index.min(last.index + 1));
                 last.is_same_entry(gap.last_entry)
             });

@@ -16,9 +16,9 @@ use super::{
     machine::{SimMachine, identity, incarnation},
 };
 use crate::{
-    checks::invariants::{InvariantViolation, violated},
+    checks::invariants::{InvariantViolation, violation_error},
     network::Endpoint,
-    random::{chance, pick, within},
+    random::{chance_per_mille, pick, random_in_range},
     world::{SimEvent, SimWorld},
 };
 
@@ -48,7 +48,7 @@ impl SimWorld {
         let is_reachable = |peer: u64| {
             self.machines[machine_index(peer)].is_awake() && !is_cut(broker, peer) && !is_cut(peer, broker)
         };
-        self.brokers()
+        self.broker_ids()
             .filter(|peer| *peer != broker && self.is_member(*peer) && is_reachable(*peer))
             .collect()
     }
@@ -84,7 +84,7 @@ impl SimWorld {
                 step
             }
         };
-        self.continue_transfer(broker, source, step)
+        self.continue_snapshot_transfer(broker, source, step)
     }
 
     /// Receives the checkpoint or the next chunk of the log. If the source does not respond, the broker restarts.
@@ -95,25 +95,25 @@ impl SimWorld {
         boot: u64,
     ) -> Result<(), InvariantViolation> {
         let machine = self.machine(broker);
-        if machine.core.is_some() || machine.boot != boot || machine.halted {
+        if machine.core.is_some() || machine.boot_count != boot || machine.is_halted {
             return Ok(());
         }
         let receiver = machine.snapshot_receiver.take();
         let peers = self.reachable_peers(broker);
         if !peers.contains(&source) {
             self.coverage.record("source unreachable during a snapshot transfer");
-            return self.start(broker);
+            return self.start_broker(broker);
         }
-        if chance(&mut self.random, CRASHES_PER_MILLE) {
+        if chance_per_mille(&mut self.random, CRASHES_PER_MILLE) {
             self.coverage.record("crashed during a snapshot transfer");
             self.machine(broker).disk().crash(boot);
-            return self.start(broker);
+            return self.start_broker(broker);
         }
         let Some(receiver) = receiver else {
             let step = self.install_snapshot(broker, source);
-            return self.continue_transfer(broker, source, step);
+            return self.continue_snapshot_transfer(broker, source, step);
         };
-        let gap = receiver.missing();
+        let gap = receiver.missing_entries();
         let next_index = gap.prev_entry.index + 1;
         let report =
             SnapshotReport { source: Some(BrokerId(source)), next_index, progress: receiver.progress() };
@@ -125,7 +125,7 @@ impl SimWorld {
             Ok(entries) if !entries.is_empty() => receiver.append(entries),
             _ => self.install_snapshot(broker, source),
         };
-        self.continue_transfer(broker, source, step)
+        self.continue_snapshot_transfer(broker, source, step)
     }
 
     /// Requests the newest snapshot of `source`. `missing` is an entry that no peer has supplied, or 0.
@@ -139,7 +139,7 @@ impl SimWorld {
         let end = acknowledged_end(machine.disk(), &machine.identity())?;
         let now = self.local_time(source);
         self.core(source).expect("the source is awake").handle_snapshot_request(now, BrokerId(broker), end);
-        Ok(Snapshot::newest_without(self.machine(source).disk(), missing).ok().flatten())
+        Ok(Snapshot::load_newest_without_entry(self.machine(source).disk(), missing).ok().flatten())
     }
 
     fn install_snapshot(&mut self, broker: u64, source: u64) -> Result<SnapshotInstallStep, SyncError> {
@@ -151,7 +151,7 @@ impl SimWorld {
     }
 
     /// Schedules the next chunk, or starts the broker after the last one.
-    pub(super) fn continue_transfer(
+    pub(super) fn continue_snapshot_transfer(
         &mut self,
         broker: u64,
         source: u64,
@@ -159,19 +159,19 @@ impl SimWorld {
     ) -> Result<(), InvariantViolation> {
         let machine = self.machine(broker);
         // A new start number cancels the chunks of an earlier attempt.
-        machine.boot += 1;
-        let boot = machine.boot;
+        machine.boot_count += 1;
+        let boot = machine.boot_count;
         match step {
             Ok(SnapshotInstallStep::Receive(receiver)) => {
                 machine.snapshot_receiver = Some(receiver);
-                let micros = within(&mut self.random, CHUNK_US);
+                let micros = random_in_range(&mut self.random, CHUNK_US);
                 self.schedule_after(micros, SimEvent::SnapshotChunk { broker, source, boot });
             }
             Ok(SnapshotInstallStep::Done) => {
                 if snapshot_install::is_pending(machine.disk()).unwrap_or(false) {
                     self.coverage.record("received a snapshot");
                 }
-                return self.start(broker);
+                return self.start_broker(broker);
             }
             Err(error) if !is_disk_full(&error) => return self.crash_on_disk_error(broker),
             Ok(_) | Err(_) => self.retry_start(broker),
@@ -182,9 +182,9 @@ impl SimWorld {
     /// Checks that a broker that starts from a snapshot has regained every entry that it may have helped to commit.
     pub(super) fn check_replaced_log(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         let machine = self.machine(broker);
-        let last = machine.core.as_ref().map(|core| core.log().last());
+        let last = machine.core.as_ref().map(|core| core.log().last_entry_id());
         match machine.replaced_log_end.take().zip(last) {
-            Some((old, new)) if new.index < old.index && new.term <= old.term => violated(format!(
+            Some((old, new)) if new.index < old.index && new.term <= old.term => violation_error(format!(
                 "broker {broker} had synced {old:?}, but starts from a snapshot up to {new:?}"
             )),
             _ => Ok(()),

@@ -12,7 +12,7 @@ use sequor_state::{
 };
 use sequor_wal::{Checkpoint, disk::memory::MemoryDisk};
 
-use super::invariants::{InvariantViolation, violated};
+use super::invariants::{InvariantViolation, violation_error};
 
 /// The resolution of the brokers' sparse indexes, in bytes.
 const INDEX_RESOLUTION_BYTES: u64 = 64 << 10;
@@ -20,16 +20,23 @@ const INDEX_RESOLUTION_BYTES: u64 = 64 << 10;
 const ITEM_OVERHEAD_BYTES: u64 = 64;
 
 /// Checks that the files of a broker hold a snapshot and a backup.
-pub(crate) fn check_transfer_source(core: &BrokerCore, disk: &MemoryDisk) -> Result<(), InvariantViolation> {
+pub(crate) fn check_snapshot_and_backup_available(
+    core: &BrokerCore,
+    disk: &MemoryDisk,
+) -> Result<(), InvariantViolation> {
     let first = core.log().first_index();
     // A simulated broker has no file for the initial checkpoint.
     if first == 1 && Checkpoint::list(disk).is_ok_and(|all| all.is_empty()) {
         return Ok(());
     }
-    for (purpose, found) in [("snapshot", Snapshot::newest(disk)), ("backup", Snapshot::oldest(disk, first))]
+    for (purpose, found) in
+        [("snapshot", Snapshot::load_newest(disk)), ("backup", Snapshot::load_oldest(disk, first))]
     {
         if !matches!(found, Ok(Some(_))) {
-            return violated(format!("broker {} cannot serve a {purpose}: {found:?}", core.status().id));
+            return violation_error(format!(
+                "broker {} cannot serve a {purpose}: {found:?}",
+                core.status().id
+            ));
         }
     }
     Ok(())
@@ -51,10 +58,11 @@ pub(crate) fn check_disk_bound(core: &BrokerCore, archive: &[Bytes]) -> Result<(
     let mut log_bytes = 0;
     let mut trimmed_bytes = 0;
     for (index, data) in (1..=core.applied_index()).zip(archive) {
-        for effect in EntryEffectIter::open(data.clone()).into_iter().flatten().flatten() {
-            let change = effect.key_changes().filter(|change| change.prev_revision >= state.kv().oldest());
-            history_bytes += change.map_or(0, |change| change.bytes() as u64);
-            if matches!(effect, EntryEffect::Append(done) if done.assignment.offset < state.first()) {
+        for effect in EntryEffectIter::from_entry_data(data.clone()).into_iter().flatten().flatten() {
+            let change =
+                effect.key_changes().filter(|change| change.prev_revision >= state.kv().oldest_revision());
+            history_bytes += change.map_or(0, |change| change.encoded_bytes() as u64);
+            if matches!(effect, EntryEffect::Append(done) if done.assignment.offset < state.first_offset()) {
                 trimmed_bytes = log_bytes;
             }
         }
@@ -62,16 +70,17 @@ pub(crate) fn check_disk_bound(core: &BrokerCore, archive: &[Bytes]) -> Result<(
             log_bytes += data.len() as u64;
         }
     }
-    let values = state.kv().iter_oldest_from(Bytes::new());
+    let values = state.kv().scan_at_oldest_revision(Bytes::new());
     let values =
         values.filter_map(|(key, version)| Some(key.len() as u64 + u64::from(version?.location()?.bytes)));
-    let extents = state.topics().iter_from("").flat_map(|(_, topic)| topic.extents_from(topic.first()));
-    let extents = extents.filter(|extent| extent.first_log_offset < state.first()).map(Extent::bytes);
+    let extents =
+        state.topics().iter_from("").flat_map(|(_, topic)| topic.extents_from(topic.first_offset()));
+    let extents = extents.filter(|extent| extent.first_log_offset < state.first_offset()).map(Extent::bytes);
     let promised_bytes =
         history_bytes + values.chain(extents).map(|bytes| bytes + ITEM_OVERHEAD_BYTES).sum::<u64>();
     let bound = 2 * promised_bytes + 2 * core.log().settings().segment_bytes + INDEX_RESOLUTION_BYTES;
     if trimmed_bytes > bound {
-        return violated(format!(
+        return violation_error(format!(
             "broker {} keeps {trimmed_bytes} bytes of trimmed log for {promised_bytes} bytes that must stay: {:?}",
             core.status().id,
             core.retention_status()

@@ -9,7 +9,7 @@ use sequor_broker::core::{RequestOrigin, StreamId, time::MonotonicTime};
 use sequor_protocol::RequestId;
 use sequor_wal::{Index, Term};
 
-use super::invariants::{InvariantViolation, violated};
+use super::invariants::{InvariantViolation, violation_error};
 
 /// Maximum time from the arrival of a small write to its first response, in microseconds.
 const SMALL_WRITE_US_MAX: u64 = 2_000_000;
@@ -18,7 +18,7 @@ const SMALL_WRITE_US_MAX: u64 = 2_000_000;
 #[derive(Debug, Default)]
 pub(crate) struct FlowControlChecker {
     /// When each small write without a response arrived.
-    pending: BTreeMap<(StreamId, RequestId), MonotonicTime>,
+    pending_small_writes: BTreeMap<(StreamId, RequestId), MonotonicTime>,
     first_violation: Option<String>,
 }
 
@@ -44,15 +44,15 @@ impl FlowControlChecker {
 
     /// Records the arrival of a write from a client that imports no bulk data.
     pub(crate) fn on_small_write(&mut self, caller: RequestOrigin, now: MonotonicTime) {
-        self.pending.insert((caller.stream, caller.id), now);
+        self.pending_small_writes.insert((caller.stream, caller.id), now);
     }
 
     /// Checks the latency of a response, if it is for a small write.
     pub(crate) fn on_response(&mut self, caller: RequestOrigin, now: MonotonicTime) {
-        if let Some(arrived_at) = self.pending.remove(&(caller.stream, caller.id))
-            && now.since(arrived_at) > SMALL_WRITE_US_MAX
+        if let Some(arrived_at) = self.pending_small_writes.remove(&(caller.stream, caller.id))
+            && now.micros_since(arrived_at) > SMALL_WRITE_US_MAX
         {
-            let ms = now.since(arrived_at) / 1000;
+            let ms = now.micros_since(arrived_at) / 1000;
             self.first_violation.get_or_insert_with(|| {
                 format!(
                     "a small write that arrived at {} ms waited {ms} ms behind bulk data",
@@ -64,7 +64,7 @@ impl FlowControlChecker {
 
     /// Returns the first violation so far.
     pub(crate) fn check(self) -> Result<(), InvariantViolation> {
-        self.first_violation.map_or(Ok(()), violated)
+        self.first_violation.map_or(Ok(()), violation_error)
     }
 }
 

@@ -59,16 +59,16 @@ pub(crate) struct InvariantChecker {
     /// Whether a new election counts as a violation.
     elections_forbidden: bool,
     /// The last term whose leader was starved of CPU.
-    starved_term: Term,
+    last_starved_term: Term,
     /// The last term whose leader has transferred leadership.
-    transferred_term: Term,
-    history: Vec<AppliedEntry>,
+    last_transfer_term: Term,
+    applied_entries: Vec<AppliedEntry>,
     /// The payloads of the entries in `history`.
-    archive: Vec<Bytes>,
-    /// Whether `archive` stays empty, because the run never reads it.
-    pub(crate) skip_archive: bool,
+    entry_payloads: Vec<Bytes>,
+    /// Whether `entry_payloads` stays empty, because the run never reads it.
+    pub(crate) skips_entry_payloads: bool,
     /// Checksums of the brokers' states, by the last applied entry.
-    states: BTreeMap<Index, u64>,
+    state_hashes: BTreeMap<Index, u64>,
     progress: BTreeMap<u64, BrokerProgress>,
     /// The membership of the cluster, if it can change in this run.
     membership: Option<MembershipLog>,
@@ -86,8 +86,8 @@ const STATE_CHECK_INTERVAL: Index = 16;
 /// The applied index and last index of a broker at the previous check.
 #[derive(Debug, Default)]
 struct BrokerProgress {
-    applied: Index,
-    last: Index,
+    applied_index: Index,
+    last_index: Index,
 }
 
 impl InvariantChecker {
@@ -102,8 +102,8 @@ impl InvariantChecker {
     }
 
     /// Records that the leader of `term` has told a follower to start an election.
-    pub(crate) fn record_transfer(&mut self, term: Term) {
-        self.transferred_term = term;
+    pub(crate) fn record_leadership_transfer(&mut self, term: Term) {
+        self.last_transfer_term = term;
     }
 
     /// Returns the members after the last applied entry, or `None` if the membership is fixed.
@@ -130,57 +130,57 @@ impl InvariantChecker {
         }
         let progress = self.progress.entry(id).or_default();
         let last = core.log().last_index();
-        if last < progress.last {
+        if last < progress.last_index {
             coverage.record("log truncated on conflict");
         }
-        progress.last = last;
-        if progress.applied == core.applied_index() {
+        progress.last_index = last;
+        if progress.applied_index == core.applied_index() {
             return Ok(());
         }
-        while progress.applied < core.applied_index() {
-            progress.applied += 1;
-            let position = core.log().position(progress.applied).ok().flatten();
+        while progress.applied_index < core.applied_index() {
+            progress.applied_index += 1;
+            let position = core.log().entry_id(progress.applied_index).ok().flatten();
             let Some(position) = position else {
-                return violated(format!(
+                return violation_error(format!(
                     "broker {id} applied entry {}, which its log does not hold",
-                    progress.applied
+                    progress.applied_index
                 ));
             };
             let applied = AppliedEntry { position, applied_in_term: core.status().term };
-            if check_history(&mut self.history, id, applied)? {
-                let Ok(entry) = core.log().entry(progress.applied) else {
-                    return violated(format!(
+            if check_history(&mut self.applied_entries, id, applied)? {
+                let Ok(entry) = core.log().entry(progress.applied_index) else {
+                    return violation_error(format!(
                         "broker {id} cannot read entry {}, which it has applied",
-                        progress.applied
+                        progress.applied_index
                     ));
                 };
-                if !self.skip_archive {
-                    self.archive.push(entry.data.clone());
+                if !self.skips_entry_payloads {
+                    self.entry_payloads.push(entry.data.clone());
                 }
-                check_durable(id, position, machines, self.membership.as_ref(), coverage)?;
+                check_durable_on_quorum(id, position, machines, self.membership.as_ref(), coverage)?;
                 if let Some(membership) = &mut self.membership {
-                    self.members_changed |= membership.apply(&entry).or_else(violated)?;
+                    self.members_changed |= membership.apply(&entry).or_else(violation_error)?;
                 }
             }
         }
-        self.check_state(id, core)
+        self.check_state_hash(id, core)
     }
 
     /// Returns the payloads of all entries that any broker has applied, starting at index 1.
-    pub(crate) fn archive(&self) -> &[Bytes] {
-        &self.archive
+    pub(crate) fn entry_payloads(&self) -> &[Bytes] {
+        &self.entry_payloads
     }
 
     /// Checks that brokers with the same applied entries have the same state.
-    fn check_state(&mut self, id: u64, core: &BrokerCore) -> Result<(), InvariantViolation> {
+    fn check_state_hash(&mut self, id: u64, core: &BrokerCore) -> Result<(), InvariantViolation> {
         let index = core.applied_index();
         if !index.is_multiple_of(STATE_CHECK_INTERVAL) {
             return Ok(());
         }
         let state = core.state().hash();
-        match *self.states.entry(index).or_insert(state) == state {
+        match *self.state_hashes.entry(index).or_insert(state) == state {
             true => Ok(()),
-            false => violated(format!(
+            false => violation_error(format!(
                 "the state of broker {id} differs from that of the other brokers after entry {index}"
             )),
         }
@@ -193,22 +193,22 @@ impl InvariantChecker {
         coverage: &mut StateCoverageCounters,
     ) -> Result<(), InvariantViolation> {
         let term = core.status().term;
-        if core.is_starved() {
-            self.starved_term = term;
+        if core.is_cpu_starved() {
+            self.last_starved_term = term;
         }
         if let Some(leader) = self.leaders.get(&term) {
             return match *leader == id {
                 true => Ok(()),
-                false => violated(format!("brokers {leader} and {id} are both leader in term {term}")),
+                false => violation_error(format!("brokers {leader} and {id} are both leader in term {term}")),
             };
         }
         self.check_leader_stability(id, term)?;
         self.leaders.insert(term, id);
         coverage.record("elected");
-        let Some(expected) = last_committed_by_term(&self.history, term) else { return Ok(()) };
-        match core.log().position(expected.index).ok().flatten() {
+        let Some(expected) = last_committed_by_term(&self.applied_entries, term) else { return Ok(()) };
+        match core.log().entry_id(expected.index).ok().flatten() {
             Some(own) if own == expected => Ok(()),
-            own => violated(format!(
+            own => violation_error(format!(
                 "broker {id} is leader in term {term} with {own:?}, but {expected:?} was applied"
             )),
         }
@@ -217,8 +217,10 @@ impl InvariantChecker {
     /// Checks that the election of broker `id` is not spurious.
     fn check_leader_stability(&self, id: u64, term: Term) -> Result<(), InvariantViolation> {
         match self.leaders.last_key_value().filter(|_| self.elections_forbidden) {
-            Some((before, _)) if *before == self.starved_term && *before == self.transferred_term => Ok(()),
-            Some((before, leader)) => violated(format!(
+            Some((before, _)) if *before == self.last_starved_term && *before == self.last_transfer_term => {
+                Ok(())
+            }
+            Some((before, leader)) => violation_error(format!(
                 "broker {id} was elected in term {term}, although broker {leader}, the leader of term {before}, \
                  is alive and connected"
             )),
@@ -235,12 +237,14 @@ impl InvariantChecker {
         synced: DurableState,
         coverage: &mut StateCoverageCounters,
     ) -> Result<(), InvariantViolation> {
-        check_persisted(id, synced, core.log().vote(), |index| core.log().position(index).ok().flatten())?;
-        let last = core.log().last_index();
+        check_synced_state_recovered(id, synced, core.log().vote(), |index| {
+            core.log().entry_id(index).ok().flatten()
+        })?;
+        let last_index = core.log().last_index();
         if self
             .progress
-            .insert(id, BrokerProgress { applied: core.log().first_index() - 1, last })
-            .is_some_and(|progress| last < progress.last)
+            .insert(id, BrokerProgress { applied_index: core.log().first_index() - 1, last_index })
+            .is_some_and(|progress| last_index < progress.last_index)
         {
             coverage.record("unsynced entries lost");
         }
@@ -249,7 +253,7 @@ impl InvariantChecker {
 
     /// Checks that the cluster has recovered after the last fault: all brokers follow one leader, the leader has
     /// applied an entry of its own term, and every broker has applied the log up to `committed`.
-    pub(crate) fn check_healthy(
+    pub(crate) fn check_cluster_recovered(
         &self,
         cores: &[&BrokerCore],
         committed: Index,
@@ -265,24 +269,26 @@ impl InvariantChecker {
             return Ok(());
         }
         let brokers: Vec<_> = cores.iter().map(|core| core.status()).collect();
-        violated(format!(
+        violation_error(format!(
             "the cluster is not healthy ten election timeouts after the last fault, when the commit index was \
              {committed}: {brokers:?}"
         ))
     }
 
     /// Checks that all brokers have the same state. Call this once the cluster is quiescent.
-    pub(crate) fn check_states(&self, cores: &[&BrokerCore]) -> Result<(), InvariantViolation> {
+    pub(crate) fn check_states_equal(&self, cores: &[&BrokerCore]) -> Result<(), InvariantViolation> {
         let mut states = cores.iter().map(|core| (core.status().id, core.state().hash()));
-        let Some((first, expected)) = states.next() else { return violated("no broker is left".into()) };
+        let Some((first, expected)) = states.next() else {
+            return violation_error("no broker is left".into());
+        };
         match states.find(|(_, state)| *state != expected) {
-            Some((other, _)) => violated(format!("the states of brokers {first} and {other} differ")),
+            Some((other, _)) => violation_error(format!("the states of brokers {first} and {other} differ")),
             None => Ok(()),
         }
     }
 }
 
-pub(crate) fn violated<T>(message: String) -> Result<T, InvariantViolation> {
+pub(crate) fn violation_error<T>(message: String) -> Result<T, InvariantViolation> {
     Err(InvariantViolation(message))
 }
 
@@ -292,11 +298,11 @@ pub(crate) fn check_log_matching(one: &Log, other: &Log) -> Result<(), Invariant
     let Some(index) = (1..=ends).rev().find(|&index| one.term(index) == other.term(index)) else {
         return Ok(());
     };
-    let (Ok(Some(one_id)), Ok(Some(other_id))) = (one.position(index), other.position(index)) else {
+    let (Ok(Some(one_id)), Ok(Some(other_id))) = (one.entry_id(index), other.entry_id(index)) else {
         return Ok(());
     };
     if one_id != other_id {
-        return violated(format!(
+        return violation_error(format!(
             "two logs have {one_id:?} and {other_id:?}: the same term, but different histories"
         ));
     }
@@ -305,17 +311,17 @@ pub(crate) fn check_log_matching(one: &Log, other: &Log) -> Result<(), Invariant
 
 /// Checks that a restarted broker has its last synced entry and its synced vote. A later vote is allowed: the broker
 /// wrote it before the crash, but did not sync it.
-fn check_persisted(
+fn check_synced_state_recovered(
     id: u64,
     synced: DurableState,
     vote: Vote,
     position: impl Fn(Index) -> Option<EntryId>,
 ) -> Result<(), InvariantViolation> {
-    if let Some(last) = synced.last
+    if let Some(last) = synced.last_entry
         && position(last.index) != Some(last)
     {
         let found = position(last.index);
-        return violated(format!("broker {id} had synced {last:?}, but restarts with {found:?}"));
+        return violation_error(format!("broker {id} had synced {last:?}, but restarts with {found:?}"));
     }
     let is_preserved = vote.term > synced.vote.term
         || vote == synced.vote
@@ -323,7 +329,7 @@ fn check_persisted(
     if is_preserved {
         return Ok(());
     }
-    violated(format!("broker {id} had synced {:?}, but restarts with {vote:?}", synced.vote))
+    violation_error(format!("broker {id} had synced {:?}, but restarts with {vote:?}", synced.vote))
 }
 
 /// Returns the last entry that the leader of `term` must have: the last entry that was applied, and thus committed, in
@@ -343,7 +349,7 @@ fn check_history(
     let at = usize::try_from(index).expect("an index fits a usize") - 1;
     if let Some(AppliedEntry { position: previous, .. }) = history.get(at) {
         if *previous != position {
-            return violated(format!(
+            return violation_error(format!(
                 "broker {id} applied {position:?} where {previous:?} was applied before"
             ));
         }
@@ -355,7 +361,7 @@ fn check_history(
 
 /// Checks that a quorum of disks holds an applied entry. Periodically also reads these disks, to verify what their
 /// brokers report.
-fn check_durable(
+fn check_durable_on_quorum(
     id: u64,
     entry: EntryId,
     machines: &[SimMachine],
@@ -369,7 +375,7 @@ fn check_durable(
     };
     if !is_committed {
         let (holders, all) = (holders.len(), machines.len());
-        return violated(format!("broker {id} applied {entry:?}, durable on {holders} of {all}"));
+        return violation_error(format!("broker {id} applied {entry:?}, durable on {holders} of {all}"));
     }
     let check_number = entry.index / DISK_CHECK_INTERVAL;
     if !entry.index.is_multiple_of(DISK_CHECK_INTERVAL)
@@ -382,7 +388,7 @@ fn check_durable(
     let runs = |machine: &&&SimMachine| machine.core.is_some();
     match holders.iter().filter(runs).find(|machine| !machine.survives_power_cut(entry)) {
         Some(SimMachine { id, .. }) => {
-            violated(format!("broker {id} reports {entry:?} as durable, but it is not"))
+            violation_error(format!("broker {id} reports {entry:?} as durable, but it is not"))
         }
         None => Ok(()),
     }
@@ -407,19 +413,19 @@ mod tests {
         world::initial_config,
     };
 
-    fn applied(index: Index, term: Term, in_term: Term) -> AppliedEntry {
-        AppliedEntry { position: EntryId { index, term, chain: 7 }, applied_in_term: in_term }
+    fn applied_entry(index: Index, term: Term, in_term: Term) -> AppliedEntry {
+        AppliedEntry { position: EntryId { index, term, chained_crc: 7 }, applied_in_term: in_term }
     }
 
     #[test]
     fn detects_commit_that_is_not_durable_on_a_quorum() {
-        let applied = applied(1, 1, 1);
+        let applied = applied_entry(1, 1, 1);
         assert!(is_majority(2, 3) && !is_majority(1, 3) && !is_majority(2, 4) && is_majority(1, 1));
         let initial_config = initial_config(3);
         let machines =
             (1..=3).map(|id| SimMachine::new(id, &initial_config, MachineConfig::SMALL, SimClock::exact()));
         assert!(
-            check_durable(
+            check_durable_on_quorum(
                 1,
                 applied.position,
                 &machines.collect::<Vec<_>>(),
@@ -442,25 +448,31 @@ mod tests {
 
     #[test]
     fn detects_loss_of_synced_entry_or_vote() {
-        let last = EntryId { index: 3, term: 2, chain: 7 };
+        let last = EntryId { index: 3, term: 2, chained_crc: 7 };
         let voted = Vote { term: 2, voted_for: 1 };
         let remembers = |vote, found: Option<EntryId>| {
-            check_persisted(1, DurableState { last: Some(last), vote: voted }, vote, |_| found).is_ok()
+            check_synced_state_recovered(
+                1,
+                DurableState { last_entry: Some(last), vote: voted },
+                vote,
+                |_| found,
+            )
+            .is_ok()
         };
         assert!(remembers(voted, Some(last)));
         assert!(remembers(Vote { term: 3, voted_for: 0 }, Some(last)), "written later, and not lost");
         assert!(!remembers(voted, None), "the entry is gone");
-        assert!(!remembers(voted, Some(EntryId { chain: 8, ..last })), "the entry differs");
+        assert!(!remembers(voted, Some(EntryId { chained_crc: 8, ..last })), "the entry differs");
         assert!(!remembers(Vote { term: 1, voted_for: 2 }, Some(last)), "the vote is gone");
         assert!(!remembers(Vote { term: 2, voted_for: 0 }, Some(last)), "the candidate of the vote is gone");
-        let undecided = DurableState { last: None, vote: Vote { term: 2, voted_for: 0 } };
-        assert!(check_persisted(1, undecided, voted, |_| None).is_ok());
+        let undecided = DurableState { last_entry: None, vote: Vote { term: 2, voted_for: 0 } };
+        assert!(check_synced_state_recovered(1, undecided, voted, |_| None).is_ok());
     }
 
     #[test]
     fn detects_different_entry_applied_at_the_same_index() {
-        let previous = applied(1, 1, 1);
-        let other = AppliedEntry { position: EntryId { chain: 8, ..previous.position }, ..previous };
+        let previous = applied_entry(1, 1, 1);
+        let other = AppliedEntry { position: EntryId { chained_crc: 8, ..previous.position }, ..previous };
         assert_eq!(check_history(&mut vec![previous], 2, previous), Ok(false));
         assert_eq!(check_history(&mut Vec::new(), 2, previous), Ok(true));
         assert!(check_history(&mut vec![previous], 2, other).is_err());
@@ -495,7 +507,8 @@ mod tests {
     #[test]
     fn stale_leader_need_not_have_entries_committed_in_later_terms() {
         // The third entry has term 1, but the leader of term 4 committed it.
-        let history = [applied(1, 1, 1), applied(2, 1, 1), applied(3, 1, 4), applied(4, 4, 4)];
+        let history =
+            [applied_entry(1, 1, 1), applied_entry(2, 1, 1), applied_entry(3, 1, 4), applied_entry(4, 4, 4)];
         let last = |term| last_committed_by_term(&history, term).map(|position| position.index);
         assert_eq!([0, 1, 3, 4, 5].map(last), [None, Some(2), Some(2), Some(4), Some(4)]);
     }

@@ -34,7 +34,8 @@ impl MembershipLog {
         if entry.kind != EntryKind::ConfChange {
             return Ok(false);
         }
-        let effects = EntryEffectIter::open(entry.data.clone()).map(Iterator::collect::<Result<Vec<_>, _>>);
+        let effects =
+            EntryEffectIter::from_entry_data(entry.data.clone()).map(Iterator::collect::<Result<Vec<_>, _>>);
         let Ok(Ok(effects)) = effects else {
             return Err(format!("entry {} changes the membership, but cannot be decoded", entry.index));
         };
@@ -42,7 +43,9 @@ impl MembershipLog {
             [EntryEffect::ChangeMember(done), EntryEffect::Commit(note)] if note.op.is_internal() => {
                 self.current.with_change(&done.op).ok().flatten()
             }
-            [EntryEffect::LeaveJoint(_)] if self.current.is_changing() => Some(self.current.finalized()),
+            [EntryEffect::LeaveJoint(_)] if self.current.is_changing() => {
+                Some(self.current.after_leave_joint())
+            }
             _ => None,
         };
         let Some(after) = after else {

@@ -29,7 +29,7 @@ use sequor_state::{
 };
 use sequor_wal::Index;
 
-use super::invariants::{InvariantViolation, violated};
+use super::invariants::{InvariantViolation, violation_error};
 
 /// The state is round-tripped through a checkpoint after this many entries.
 const CHECKPOINT_INTERVAL: Index = 64;
@@ -55,10 +55,10 @@ pub(crate) struct ArrivalIndexes {
 #[derive(Debug)]
 struct PendingRequest {
     request: Request,
-    tokens: Vec<Token>,
+    fencing_tokens: Vec<Token>,
     arrival: ArrivalIndexes,
     /// Whether the request must have a response by the end of the run.
-    is_due: bool,
+    requires_response: bool,
 }
 
 /// A request, classified as a write or a read.
@@ -77,7 +77,7 @@ impl DecodedRequest {
 #[derive(Debug)]
 struct CompletedRequest {
     request: DecodedRequest,
-    tokens: Vec<Token>,
+    fencing_tokens: Vec<Token>,
     response: Response,
     arrival: ArrivalIndexes,
     /// The responding broker's commit index when it sent the response.
@@ -103,7 +103,12 @@ impl ResponseChecker {
         }
         // All clients of a simulation are administrators.
         let request = bind_to_principal(&Principal::administrator(), request.clone());
-        let pending = PendingRequest { request, tokens: context.tokens.clone(), arrival, is_due: false };
+        let pending = PendingRequest {
+            request,
+            fencing_tokens: context.tokens.clone(),
+            arrival,
+            requires_response: false,
+        };
         let key = (caller.stream, caller.id);
         if self.pending.insert(key, pending).is_some() {
             // The request ID is already in flight, so the two responses could not be told apart: check neither. The
@@ -127,7 +132,7 @@ impl ResponseChecker {
             .find(|(_, it)| matches!(&it.request, Request::Append(copy) if copy.batch == append.batch))
         {
             Some(((_, id), _)) => {
-                violated(format!("the batch of request {id} was resent on the same connection"))
+                violation_error(format!("the batch of request {id} was resent on the same connection"))
             }
             None => Ok(()),
         }
@@ -135,7 +140,7 @@ impl ResponseChecker {
 
     /// Requires a response to each request that has arrived so far: see [`Self::check_responded`].
     pub(crate) fn require_responses(&mut self) {
-        self.pending.values_mut().for_each(|pending| pending.is_due = true);
+        self.pending.values_mut().for_each(|pending| pending.requires_response = true);
     }
 
     /// Checks that the required responses were sent, on the streams for which `is_open` holds.
@@ -146,9 +151,10 @@ impl ResponseChecker {
         &self,
         is_open: impl Fn(StreamId) -> bool,
     ) -> Result<(), InvariantViolation> {
-        match self.pending.iter().find(|((stream, _), pending)| pending.is_due && is_open(*stream)) {
+        match self.pending.iter().find(|((stream, _), pending)| pending.requires_response && is_open(*stream))
+        {
             Some((_, pending)) => {
-                violated(format!("no response on a live connection to {:?}", pending.request))
+                violation_error(format!("no response on a live connection to {:?}", pending.request))
             }
             None => Ok(()),
         }
@@ -159,7 +165,7 @@ impl ResponseChecker {
         if !reply.response.is_final() {
             return;
         }
-        let Some(PendingRequest { request, tokens, arrival, .. }) =
+        let Some(PendingRequest { request, fencing_tokens, arrival, .. }) =
             self.pending.remove(&(reply.caller.stream, reply.caller.id))
         else {
             return;
@@ -176,7 +182,7 @@ impl ResponseChecker {
             Ok(request) if depends_on_state(&response) => {
                 self.completed.push(CompletedRequest {
                     request,
-                    tokens,
+                    fencing_tokens,
                     response,
                     arrival,
                     response_commit_index: until,
@@ -203,7 +209,7 @@ impl ResponseChecker {
         log: impl Iterator<Item = Result<Bytes, InvariantViolation>>,
     ) -> Result<StateMachine, InvariantViolation> {
         if let Some(wrong) = self.invalid_response {
-            return violated(wrong);
+            return violation_error(wrong);
         }
         self.completed.sort_by_key(|completed| completed.arrival.applied);
         let mut later = VecDeque::from(self.completed);
@@ -214,25 +220,31 @@ impl ResponseChecker {
             while later.front().is_some_and(|completed| completed.arrival.applied <= index) {
                 open.extend(later.pop_front());
             }
-            open.retain(|completed| !completed.matches_after(index, view_of(&state, timeline, &entries)));
+            open.retain(|completed| {
+                !completed.matches_after_entry(index, read_context_of(&state, timeline, &entries))
+            });
             let matches_later = |completed: &CompletedRequest| {
                 let mut aged = state.clone();
                 aged.begin_entry(index + 1, completed.log_time_ms, 0)
-                    && completed.matches_after(index, view_of(&aged, timeline, &entries))
+                    && completed.matches_after_entry(index, read_context_of(&aged, timeline, &entries))
             };
             open.retain(|completed| completed.response_commit_index > index || !matches_later(completed));
             if let Some(completed) = open.iter().find(|completed| completed.response_commit_index <= index) {
-                return violated(completed.violation_message());
+                return violation_error(completed.violation_message());
             }
         }
         open.iter()
             .chain(&later)
             .next()
-            .map_or(Ok(state), |completed| violated(completed.violation_message()))
+            .map_or(Ok(state), |completed| violation_error(completed.violation_message()))
     }
 }
 
-fn view_of<'a>(state: &'a StateMachine, timeline: Timeline, entries: &'a Vec<Bytes>) -> ReadContext<'a> {
+fn read_context_of<'a>(
+    state: &'a StateMachine,
+    timeline: Timeline,
+    entries: &'a Vec<Bytes>,
+) -> ReadContext<'a> {
     ReadContext { state, timeline, log_time_ms: state.log_time_ms(), values: entries }
 }
 
@@ -246,15 +258,15 @@ fn apply_last_entry(
     let index = entries.len() as Index - 1;
     let Some(data) = entries.last().filter(|data| !data.is_empty()) else { return Ok(()) };
     let wrong = |what: &dyn Display| InvariantViolation(format!("entry {index} cannot be replayed: {what}"));
-    let effects = EntryEffectIter::open(data.clone()).map_err(|error| wrong(&error))?;
+    let effects = EntryEffectIter::from_entry_data(data.clone()).map_err(|error| wrong(&error))?;
     if !state.begin_entry(index, effects.header.log_time_ms, effects.header.wall_ms) {
         return Err(wrong(&"its log time is before that of the previous entry"));
     }
     for (at, effect) in effects.enumerate() {
         let effect = effect.map_err(|error| wrong(&error))?;
-        let view = view_of(state, timeline, entries);
+        let view = read_context_of(state, timeline, entries);
         if at > 0 {
-            open.retain(|completed| !completed.matches_within(index, view));
+            open.retain(|completed| !completed.matches_within_entry(index, view));
         }
         if let EntryEffect::Commit(commit) = &effect {
             open.retain(|completed| !completed.matches_commit(index, &commit.op, view));
@@ -288,19 +300,19 @@ fn depends_on_state(response: &Response) -> bool {
             | Rejection::TimelineMismatch { .. }
             | Rejection::Unsupported { .. },
         ) => false,
-        Response::Rejected(rejection) => rejection.class() == RetryClass::Permanent,
+        Response::Rejected(rejection) => rejection.retry_class() == RetryClass::Permanent,
         _ => true,
     }
 }
 
 impl CompletedRequest {
     /// Returns whether the state after the entry at `index` produces this response.
-    fn matches_after(&self, index: Index, view: ReadContext<'_>) -> bool {
+    fn matches_after_entry(&self, index: Index, view: ReadContext<'_>) -> bool {
         index <= self.response_commit_index && self.matches_state(view, index >= self.arrival.committed)
     }
 
     /// Returns whether the state in the middle of the entry at `index` produces this response.
-    fn matches_within(&self, index: Index, view: ReadContext<'_>) -> bool {
+    fn matches_within_entry(&self, index: Index, view: ReadContext<'_>) -> bool {
         index <= self.response_commit_index && self.matches_state(view, index > self.arrival.committed)
     }
 
@@ -312,7 +324,7 @@ impl CompletedRequest {
             }
             DecodedRequest::Write(operation) => {
                 let evaluation = operation.evaluate(view.state, view.values);
-                (is_recent || ops::is_final(operation, &evaluation))
+                (is_recent || ops::is_evaluation_final(operation, &evaluation))
                     && self.matches_evaluation(view.state, evaluation)
             }
         }
@@ -320,7 +332,7 @@ impl CompletedRequest {
 
     /// Returns whether this response is the rejection for fencing tokens that do not match the fences.
     fn matches_token_rejection(&self, state: &StateMachine, effects: &[EntryEffect]) -> bool {
-        let rejection = state.check_fencing_tokens(effects, &self.tokens).err();
+        let rejection = state.check_fencing_tokens(effects, &self.fencing_tokens).err();
         rejection.is_some_and(|rejection| Response::Rejected(rejection) == self.response)
     }
 
@@ -333,7 +345,9 @@ impl CompletedRequest {
             // The retry has different batch boundaries, so the broker compared its records one by one. The history
             // checker verifies their contents.
             EvaluationResult::Rebatched(batch) => match &self.response {
-                Response::Rejected(Rejection::AlreadyCommitted { .. }) => state.is_original_trimmed(&batch),
+                Response::Rejected(Rejection::AlreadyCommitted { .. }) => {
+                    state.is_original_batch_trimmed(&batch)
+                }
                 Response::Append(_) | Response::Rejected(Rejection::SequenceReused { .. }) => true,
                 _ => false,
             },
@@ -346,7 +360,7 @@ impl CompletedRequest {
             && *response == self.response
             && match (&self.request, operation) {
                 (DecodedRequest::Write(Operation::Revoke(revoke)), Operation::EndSession(end)) => {
-                    end.revoked && end.session == revoke.session
+                    end.is_revoked && end.session == revoke.session
                 }
                 // A request does not know its position in the entry.
                 (DecodedRequest::Write(Operation::Append(requested)), Operation::Append(logged)) => {
@@ -366,7 +380,7 @@ impl CompletedRequest {
         let txn = &transaction.request;
         (self.arrival.committed + 1..=self.response_commit_index).contains(&index)
             && (txn.producer, txn.first, txn.idempotency_key)
-                == (commit.producer, commit.first, commit.idempotency_key)
+                == (commit.producer, commit.first_sequence, commit.idempotency_key)
             && matches!(operation.evaluate(view.state, view.values), EvaluationResult::Commit(_, response) if response == self.response)
     }
 
@@ -382,7 +396,10 @@ impl CompletedRequest {
             // Summarize the batch: printing all of its bytes would make it hard to identify.
             DecodedRequest::Write(Operation::Append(AppendOp { batch, .. })) => {
                 let (producer, epoch, first) = (batch.producer(), batch.epoch(), batch.first_sequence());
-                format!("{} records of producer {producer}, epoch {epoch}, from {first} on", batch.count())
+                format!(
+                    "{} records of producer {producer}, epoch {epoch}, from {first} on",
+                    batch.record_count()
+                )
             }
             DecodedRequest::Write(Operation::Txn(transaction)) => format!("{:?}", transaction.request),
             DecodedRequest::Write(operation) => format!("{operation:?}"),
@@ -406,22 +423,22 @@ mod tests {
     use super::*;
     use crate::{brokers::machine::TIMELINE, world::initial_config};
 
-    fn open(instance: u8) -> OpenProducerRequest {
+    fn open_request(instance: u8) -> OpenProducerRequest {
         OpenProducerRequest { name: "a".into(), instance: Instance([instance; 16]), expected_epoch: Epoch(0) }
     }
 
     /// Returns a log in which a client opens a producer and then writes one record, and both responses.
-    fn log() -> ([Bytes; 2], [Response; 2]) {
+    fn sample_log() -> ([Bytes; 2], [Response; 2]) {
         let mut builder = BatchBuilder::new();
         builder.push_value(None, b"x", 0).unwrap();
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0))).unwrap();
         let mut state = StateMachine::new(&initial_config(1));
         let write = Operation::Append(AppendOp::new(batch, Sequence(0)));
-        let entries = [Operation::OpenProducer(open(1)), write].map(|operation| {
+        let entries = [Operation::OpenProducer(open_request(1)), write].map(|operation| {
             let EvaluationResult::Write(effect) = state.evaluate(&operation) else {
                 panic!("the operation is valid")
             };
-            let envelope = EntryDataHeader { level: 1, log_time_ms: 1, wall_ms: 1 };
+            let envelope = EntryDataHeader { feature_level: 1, log_time_ms: 1, wall_ms: 1 };
             (entry_effects::encode(envelope, std::slice::from_ref(&effect)), state.apply_unchecked(&effect))
         });
         (entries.clone().map(|(data, _)| data), entries.map(|(_, response)| response))
@@ -429,7 +446,7 @@ mod tests {
 
     /// Returns whether the checker accepts this response for the test log. `committed` entries were committed when the
     /// request arrived, and all entries when the response was sent.
-    fn is_explained(request: impl Into<Request>, response: &Response, committed: Index) -> bool {
+    fn checker_accepts(request: impl Into<Request>, response: &Response, committed: Index) -> bool {
         let mut checker = ResponseChecker::default();
         let caller = RequestOrigin::default();
         checker.record_request(
@@ -439,18 +456,20 @@ mod tests {
             ArrivalIndexes { applied: committed, committed },
         );
         checker.record_response(&OutgoingResponse { caller, response: response.clone() }, 2, 1);
-        checker.check(StateMachine::new(&initial_config(1)), TIMELINE, log().0.into_iter().map(Ok)).is_ok()
+        checker
+            .check(StateMachine::new(&initial_config(1)), TIMELINE, sample_log().0.into_iter().map(Ok))
+            .is_ok()
     }
 
     #[test]
     fn response_must_match_the_log() {
-        let [opened, _] = log().1;
-        assert!(is_explained(open(1), &opened, 0), "it was written");
-        assert!(!is_explained(open(2), &opened, 0), "another instance opened it");
+        let [opened, _] = sample_log().1;
+        assert!(checker_accepts(open_request(1), &opened, 0), "it was written");
+        assert!(!checker_accepts(open_request(2), &opened, 0), "another instance opened it");
         let fenced =
             |by| Response::Rejected(Rejection::Fenced { by: Epoch(by), at: Offset(0), next: Sequence(0) });
-        assert!(is_explained(open(2), &fenced(1), 0));
-        assert!(!is_explained(open(2), &fenced(2), 0), "that epoch never existed");
+        assert!(checker_accepts(open_request(2), &fenced(1), 0));
+        assert!(!checker_accepts(open_request(2), &fenced(2), 0), "that epoch never existed");
     }
 
     #[test]
@@ -488,12 +507,13 @@ mod tests {
             })
         };
         assert!(
-            is_explained(GetEndRequest::now(), &end(0), 1) && is_explained(GetEndRequest::now(), &end(1), 1)
+            checker_accepts(GetEndRequest::now(), &end(0), 1)
+                && checker_accepts(GetEndRequest::now(), &end(1), 1)
         );
         assert!(
-            !is_explained(GetEndRequest::now(), &end(0), 2),
+            !checker_accepts(GetEndRequest::now(), &end(0), 2),
             "the record was committed before the request"
         );
-        assert!(!is_explained(GetEndRequest::now(), &end(2), 0), "the log never had that end offset");
+        assert!(!checker_accepts(GetEndRequest::now(), &end(2), 0), "the log never had that end offset");
     }
 }

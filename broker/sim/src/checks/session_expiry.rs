@@ -17,7 +17,7 @@ use sequor_protocol::{Instance, ProducerId, Request, RequestId, Response};
 use sequor_state::entry_effects::{EntryEffect, EntryEffectIter};
 use sequor_wal::{Index, Term};
 
-use super::invariants::{InvariantViolation, violated};
+use super::invariants::{InvariantViolation, violation_error};
 
 /// Clocks drift by less than one part in this many.
 const DRIFT_DIVISOR: u64 = 10;
@@ -32,21 +32,21 @@ const LATE_TOLERANCE_US: u64 = 1_300_000;
 /// Checks that sessions expire neither early nor late.
 #[derive(Debug, Default)]
 pub(crate) struct SessionExpiryChecker {
-    pending: BTreeMap<(StreamId, RequestId), (Request, MonotonicTime)>,
+    pending_requests: BTreeMap<(StreamId, RequestId), (Request, MonotonicTime)>,
     /// When a client first requested each session. A client that gets no response retries, but the session may already
     /// be open.
-    first_requested: BTreeMap<Instance, MonotonicTime>,
+    first_requested_at: BTreeMap<Instance, MonotonicTime>,
     /// When each session was last renewed, and its TTL in microseconds.
-    renewed: BTreeMap<ProducerId, (MonotonicTime, u64)>,
+    last_renewals: BTreeMap<ProducerId, (MonotonicTime, u64)>,
     /// When a broker last confirmed a keep-alive of each session. Most keep-alives are not in the log.
-    confirmed: BTreeMap<ProducerId, MonotonicTime>,
+    last_confirmed_at: BTreeMap<ProducerId, MonotonicTime>,
     /// When each entry was first known to be committed.
     commit_times: Vec<MonotonicTime>,
     /// When a clock jumped, and by how many microseconds.
-    jumps: Vec<(MonotonicTime, u64)>,
+    clock_jumps: Vec<(MonotonicTime, u64)>,
     /// The leader's last entry at a recent check, used to detect write stalls.
     probe: Option<CommitProbe>,
-    stalls: Vec<(MonotonicTime, MonotonicTime)>,
+    write_stalls: Vec<(MonotonicTime, MonotonicTime)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,31 +62,34 @@ impl SessionExpiryChecker {
     /// Records a request that arrives at a broker.
     pub(crate) fn on_request(&mut self, caller: RequestOrigin, request: &Request, now: MonotonicTime) {
         if let Request::OpenSession(open) = request {
-            self.first_requested.entry(open.instance).or_insert(now);
+            self.first_requested_at.entry(open.instance).or_insert(now);
         }
         if matches!(request, Request::OpenSession(_) | Request::KeepAlive(_)) {
-            self.pending.insert((caller.stream, caller.id), (request.clone(), now));
+            self.pending_requests.insert((caller.stream, caller.id), (request.clone(), now));
         }
     }
 
     /// Records a broker's response.
     pub(crate) fn on_response(&mut self, reply: &OutgoingResponse, now: MonotonicTime) {
-        let Some((request, at)) = self.pending.remove(&(reply.caller.stream, reply.caller.id)) else {
+        let Some((request, at)) = self.pending_requests.remove(&(reply.caller.stream, reply.caller.id))
+        else {
             return;
         };
         match (request, &reply.response) {
             (Request::OpenSession(open), Response::OpenSession(producer)) => {
-                let first_requested =
-                    self.first_requested.get(&open.instance).map_or(at, |first_requested| *first_requested);
-                self.renewed.entry(producer.id).or_insert((first_requested, open.ttl_ms * 1000));
+                let first_requested = self
+                    .first_requested_at
+                    .get(&open.instance)
+                    .map_or(at, |first_requested| *first_requested);
+                self.last_renewals.entry(producer.id).or_insert((first_requested, open.ttl_ms * 1000));
             }
             (Request::KeepAlive(keep_alive), Response::KeepAlive(alive)) => {
                 for (session, ttl_ms) in keep_alive.sessions.iter().zip(&alive.ttls_ms) {
                     if *ttl_ms == 0 {
                         continue;
                     }
-                    self.confirmed.insert(*session, now);
-                    if let Some((renewed, _)) = self.renewed.get_mut(session) {
+                    self.last_confirmed_at.insert(*session, now);
+                    if let Some((renewed, _)) = self.last_renewals.get_mut(session) {
                         *renewed = at.max(*renewed);
                     }
                 }
@@ -96,7 +99,7 @@ impl SessionExpiryChecker {
     }
 
     /// Records commit times and write stalls after an event-loop iteration of a broker.
-    pub(crate) fn observe(&mut self, core: &BrokerCore, now: MonotonicTime) {
+    pub(crate) fn record_commits_and_stalls(&mut self, core: &BrokerCore, now: MonotonicTime) {
         let last_commit = self.commit_times.last().copied().unwrap_or_default();
         while (self.commit_times.len() as Index) < core.commit_index() {
             self.commit_times.push(now);
@@ -116,23 +119,23 @@ impl SessionExpiryChecker {
             {
                 // Trust the stall that the broker reports. A false report cannot hide a bug, because the broker's
                 // clients would get no responses, which fails another check.
-                if core.is_stalled() || core.limiting_resource().is_some() {
+                if core.is_disk_stalled() || core.limiting_resource().is_some() {
                     // The broker reports a stall with a delay, so backdate the start of the stall.
                     *before = (*before).min(MonotonicTime(now.0.saturating_sub(2 * STALL_US)));
                     return;
                 }
                 // Followers may commit the entry while the leader's own disk hangs. That also counts as a write stall.
-                if core.commit_index().min(core.log().durable()) < *last {
+                if core.commit_index().min(core.log().durable_index()) < *last {
                     return;
                 }
-                if now.since(*before) > STALL_US {
-                    self.stalls.push((*before, now));
+                if now.micros_since(*before) > STALL_US {
+                    self.write_stalls.push((*before, now));
                 }
                 next.previous_probe_at = *at;
             }
             probe => {
                 let from = probe.map_or(last_commit, |probe| probe.observed_at.min(last_commit));
-                self.stalls.push((from, now));
+                self.write_stalls.push((from, now));
             }
         }
         self.probe = Some(next);
@@ -140,8 +143,8 @@ impl SessionExpiryChecker {
 
     /// Records a jump of a broker's clock. To a leader, a jump looks like a slow disk.
     pub(crate) fn on_clock_jump(&mut self, now: MonotonicTime, by_us: u64) {
-        self.stalls.push((MonotonicTime(now.0.saturating_sub(by_us)), now));
-        self.jumps.push((now, by_us));
+        self.write_stalls.push((MonotonicTime(now.0.saturating_sub(by_us)), now));
+        self.clock_jumps.push((now, by_us));
     }
 
     /// Checks the lifetime of every session in a log. `log` yields the entry payloads, starting at index 1.
@@ -153,16 +156,16 @@ impl SessionExpiryChecker {
         log: impl Iterator<Item = Result<Bytes, InvariantViolation>>,
         now: MonotonicTime,
     ) -> Result<(), InvariantViolation> {
-        let is_stalled = |probe: &CommitProbe| now.since(probe.previous_probe_at) > STALL_US;
-        self.stalls.extend(self.probe.filter(is_stalled).map(|probe| (probe.previous_probe_at, now)));
-        self.stalls.sort_unstable();
+        let is_stalled = |probe: &CommitProbe| now.micros_since(probe.previous_probe_at) > STALL_US;
+        self.write_stalls.extend(self.probe.filter(is_stalled).map(|probe| (probe.previous_probe_at, now)));
+        self.write_stalls.sort_unstable();
         // For each live session: the time of its latest renewal so far, and its TTL.
         let mut live_sessions = BTreeMap::new();
         // The sessions that a new leader may extend.
         let mut extensible = BTreeSet::new();
         for (data, &at) in log.zip(&self.commit_times) {
             let data = data?;
-            let effects = (!data.is_empty()).then(|| EntryEffectIter::open(data).ok()).flatten();
+            let effects = (!data.is_empty()).then(|| EntryEffectIter::from_entry_data(data).ok()).flatten();
             for effect in effects.into_iter().flatten().flatten() {
                 match effect {
                     EntryEffect::OpenSession(opened) => {
@@ -177,18 +180,18 @@ impl SessionExpiryChecker {
                     EntryEffect::ExtendSessions(extend) => {
                         for session in extend.op.sessions.into_iter().filter(|id| extensible.remove(id)) {
                             if let Some(renewal) = live_sessions.get_mut(&session) {
-                                self.check_not_late(session, *renewal, at)?;
+                                self.check_expiry_not_late(session, *renewal, at)?;
                                 renewal.0 = at;
                             }
                         }
                     }
                     EntryEffect::EndSession(end) => {
                         let session = end.op.session;
-                        if !end.op.revoked {
-                            self.check_not_early(session, at)?;
+                        if !end.op.is_revoked {
+                            self.check_expiry_not_early(session, at)?;
                         }
                         if let Some(renewal) = live_sessions.remove(&session) {
-                            self.check_not_late(session, renewal, at)?;
+                            self.check_expiry_not_late(session, renewal, at)?;
                         }
                     }
                     _ => {}
@@ -197,15 +200,19 @@ impl SessionExpiryChecker {
         }
         live_sessions
             .into_iter()
-            .try_for_each(|(session, renewal)| self.check_not_late(session, renewal, now))
+            .try_for_each(|(session, renewal)| self.check_expiry_not_late(session, renewal, now))
     }
 
-    fn check_not_early(&self, session: ProducerId, ended: MonotonicTime) -> Result<(), InvariantViolation> {
-        let Some((renewed, ttl_us)) = self.renewed.get(&session) else { return Ok(()) };
-        let jumps = self.jumps.iter().filter(|(at, _)| (*renewed..=ended).contains(at));
-        let lived = ended.since(*renewed);
+    fn check_expiry_not_early(
+        &self,
+        session: ProducerId,
+        ended: MonotonicTime,
+    ) -> Result<(), InvariantViolation> {
+        let Some((renewed, ttl_us)) = self.last_renewals.get(&session) else { return Ok(()) };
+        let jumps = self.clock_jumps.iter().filter(|(at, _)| (*renewed..=ended).contains(at));
+        let lived = ended.micros_since(*renewed);
         match lived + jumps.map(|(_, by_us)| by_us).sum::<u64>() < ttl_us - ttl_us / DRIFT_DIVISOR {
-            true => violated(format!(
+            true => violation_error(format!(
                 "EXPIRED TOO EARLY: session {session} has a TTL of {ttl_us} us, but ended {lived} us after its renewal"
             )),
             false => Ok(()),
@@ -214,23 +221,22 @@ impl SessionExpiryChecker {
 
     /// Returns the sum of the clock jumps between two moments. A jump during a stall makes the stall look that much
     /// longer to the leader.
-    fn jumped_us(&self, from: MonotonicTime, until: MonotonicTime) -> u64 {
-        let within = self.jumps.iter().filter(|(at, _)| from < *at && *at < until);
+    fn clock_jump_total_us(&self, from: MonotonicTime, until: MonotonicTime) -> u64 {
+        let within = self.clock_jumps.iter().filter(|(at, _)| from < *at && *at < until);
         within.map(|(_, by_us)| by_us).sum()
     }
 
-    fn check_not_late(
+    fn check_expiry_not_late(
         &self,
         session: ProducerId,
         (logged, ttl_us): (MonotonicTime, u64),
         ended: MonotonicTime,
     ) -> Result<(), InvariantViolation> {
-        let renewed = self.confirmed.get(&session).map_or(logged, |confirmed| logged.max(*confirmed));
+        let renewed = self.last_confirmed_at.get(&session).map_or(logged, |confirmed| logged.max(*confirmed));
         let stalls = || {
-            self.stalls
-                .iter()
-                .filter(|(from, _)| *from <= ended)
-                .map(|(from, until)| (*until, until.since(*from) + self.jumped_us(*from, *until)))
+            self.write_stalls.iter().filter(|(from, _)| *from <= ended).map(|(from, until)| {
+                (*until, until.micros_since(*from) + self.clock_jump_total_us(*from, *until))
+            })
         };
         let stalled_us: u64 =
             stalls().filter(|(until, _)| *until >= renewed).map(|(_, lasted_us)| lasted_us).sum();
@@ -238,11 +244,11 @@ impl SessionExpiryChecker {
         let due =
             stalls().map(|(until, lasted_us)| until + lasted_us.max(GRACE_US)).fold(due, MonotonicTime::max);
         match ended > due + LATE_TOLERANCE_US {
-            true => violated(format!(
+            true => violation_error(format!(
                 "EXPIRED TOO LATE: session {session} has a TTL of {ttl_us} us, but was alive {} us after its renewal, \
                  {} us longer than allowed",
-                ended.since(renewed),
-                ended.since(due)
+                ended.micros_since(renewed),
+                ended.micros_since(due)
             )),
             false => Ok(()),
         }
@@ -263,25 +269,27 @@ mod tests {
     fn detects_early_and_late_session_expiry() {
         let session = ProducerId(1);
         let mut checker = SessionExpiryChecker::default();
-        checker.renewed.insert(session, (MonotonicTime(0), 1_000_000));
+        checker.last_renewals.insert(session, (MonotonicTime(0), 1_000_000));
         let is_valid_lifetime = |checker: &SessionExpiryChecker, us| {
-            checker.check_not_early(session, MonotonicTime(us)).is_ok()
-                && checker.check_not_late(session, (MonotonicTime(0), 1_000_000), MonotonicTime(us)).is_ok()
+            checker.check_expiry_not_early(session, MonotonicTime(us)).is_ok()
+                && checker
+                    .check_expiry_not_late(session, (MonotonicTime(0), 1_000_000), MonotonicTime(us))
+                    .is_ok()
         };
         assert!(
             !is_valid_lifetime(&checker, 890_000)
                 && is_valid_lifetime(&checker, 1_000_000)
                 && !is_valid_lifetime(&checker, 2_500_000)
         );
-        checker.jumps.push((MonotonicTime(500_000), 200_000));
+        checker.clock_jumps.push((MonotonicTime(500_000), 200_000));
         assert!(
             is_valid_lifetime(&checker, 710_000) && !is_valid_lifetime(&checker, 690_000),
             "a clock jump allows an earlier expiry"
         );
         // For two seconds, no writes were possible.
-        checker.stalls = vec![(MonotonicTime(1_200_000), MonotonicTime(3_200_000))];
+        checker.write_stalls = vec![(MonotonicTime(1_200_000), MonotonicTime(3_200_000))];
         assert!(is_valid_lifetime(&checker, 5_400_000) && !is_valid_lifetime(&checker, 7_900_000));
-        checker.jumps.push((MonotonicTime(2_000_000), 1_500_000));
+        checker.clock_jumps.push((MonotonicTime(2_000_000), 1_500_000));
         assert!(is_valid_lifetime(&checker, 7_900_000), "the leader's clock has jumped meanwhile");
     }
 
@@ -303,7 +311,7 @@ mod tests {
                 commit_times: (0..effects.len()).map(at).collect(),
                 ..Default::default()
             };
-            let header = EntryDataHeader { level: 1, log_time_ms: 0, wall_ms: 0 };
+            let header = EntryDataHeader { feature_level: 1, log_time_ms: 0, wall_ms: 0 };
             let log = effects.iter().map(|effect| Ok(encode(header, std::slice::from_ref(*effect))));
             checker.check(log, at(effects.len())).is_ok()
         };

@@ -25,7 +25,7 @@ use sequor_state::state_machine::StateMachine;
 use sequor_wal::Index;
 
 use super::{
-    invariants::{InvariantViolation, violated},
+    invariants::{InvariantViolation, violation_error},
     topic_model::{ModelBatch, ModelTopic, TopicEndCompare, TopicModel},
 };
 use crate::coverage::StateCoverageCounters;
@@ -56,7 +56,7 @@ impl IndexedSource {
 #[derive(Debug)]
 pub(crate) struct IndexedReader {
     pub(crate) source: IndexedSource,
-    pub(crate) next: Offset,
+    pub(crate) next_offset: Offset,
 }
 
 /// The state of the model when the faults ended. Whatever retention allowed to remove then must be gone at the end.
@@ -72,14 +72,14 @@ struct DueTrims {
 pub(crate) struct TopicChecker {
     model: TopicModel,
     /// The last entry after which a broker's state was compared with the model.
-    compared_index: Index,
+    last_compared_index: Index,
     /// The first offset of the log after that entry.
-    log_first: Offset,
+    log_first_offset: Offset,
     /// The first index of each broker's log at its last check.
-    log_starts: BTreeMap<u64, Index>,
+    first_index_by_broker: BTreeMap<u64, Index>,
     /// The log offsets and the topic offsets that clients got for the same record.
-    acknowledged: Vec<(Offset, Option<Offset>)>,
-    due: DueTrims,
+    acknowledged_offsets: Vec<(Offset, Option<Offset>)>,
+    due_trims: DueTrims,
 }
 
 impl TopicChecker {
@@ -90,7 +90,7 @@ impl TopicChecker {
 
     /// Records the offsets that a client got for a record.
     pub(crate) fn record_acknowledged(&mut self, log_offset: Offset, topic_offset: Option<Offset>) {
-        self.acknowledged.push((log_offset, topic_offset));
+        self.acknowledged_offsets.push((log_offset, topic_offset));
     }
 
     /// Checks the new entries in `archive`, and a broker that has just handled an event.
@@ -100,29 +100,31 @@ impl TopicChecker {
         core: &BrokerCore,
         archive: &[Bytes],
     ) -> Result<(), InvariantViolation> {
-        for data in &archive[self.model.index as usize..] {
+        for data in &archive[self.model.applied_index as usize..] {
             self.model
                 .apply(data)
-                .or_else(|what| violated(format!("{what}, in entry {}", self.model.index)))?;
+                .or_else(|what| violation_error(format!("{what}, in entry {}", self.model.applied_index)))?;
         }
-        let index = self.model.index;
+        let index = self.model.applied_index;
         if core.applied_index() != index {
             return Ok(());
         }
-        if index > self.compared_index {
+        if index > self.last_compared_index {
             self.compare_state(core.state())
-                .or_else(|what| violated(format!("{what}, after entry {index}")))?;
+                .or_else(|what| violation_error(format!("{what}, after entry {index}")))?;
         }
         let start = core.log().first_index();
-        if self.log_starts.insert(id, start) == Some(start) {
+        if self.first_index_by_broker.insert(id, start) == Some(start) {
             return Ok(());
         }
         for (name, topic) in self.topics() {
-            if let Some(lost) =
-                topic.batches_from(*topic.first.start()).iter().find(|it| it.stored_in < start)
+            if let Some(lost) = topic
+                .batches_from(*topic.first_offset_bounds.start())
+                .iter()
+                .find(|it| it.newest_copy_index < start)
             {
                 let offset = lost.topic_offsets().start;
-                return violated(format!(
+                return violation_error(format!(
                     "broker {id} has deleted offset {offset} of topic {name}, which keeps it"
                 ));
             }
@@ -136,7 +138,7 @@ impl TopicChecker {
 
     /// Compares a state with the model, and narrows the model's bounds to the first offsets of that state.
     fn compare_state(&mut self, state: &StateMachine) -> Result<(), String> {
-        let log_first = state.first();
+        let log_first = state.first_offset();
         if log_first > self.model.trim_target {
             return Err(format!("the log starts at {log_first}, but was not trimmed that far"));
         }
@@ -145,22 +147,27 @@ impl TopicChecker {
         }
         for (name, actual) in state.topics().iter_from("") {
             let topic = self.model.topic_mut(name).ok_or_else(|| format!("topic {name} must not exist"))?;
-            let (first, found) = (actual.first(), (actual.id(), actual.retention(), actual.end()));
-            let expected = (topic.id, topic.retention, topic.end());
+            let (first, found) =
+                (actual.first_offset(), (actual.id(), actual.retention(), actual.end_offset()));
+            let expected = (topic.id, topic.retention, topic.end_offset());
             if found != expected {
                 return Err(format!(
                     "topic {name} has the id, retention and end {found:?} instead of {expected:?}"
                 ));
             }
-            if !topic.first.contains(&first) {
-                return Err(format!("topic {name} starts at {first}, which is not in {:?}", topic.first));
+            if !topic.first_offset_bounds.contains(&first) {
+                return Err(format!(
+                    "topic {name} starts at {first}, which is not in {:?}",
+                    topic.first_offset_bounds
+                ));
             }
-            topic.first = first..=first;
+            topic.first_offset_bounds = first..=first;
             // A topic that has just got the log's retention keeps its older records until the leader trims it.
             if topic.retention == TopicRetention::Log
-                && topic.retention_set_in <= self.compared_index
-                && log_first > self.log_first
-                && let Some((_, oldest)) = topic.record(first).filter(|(_, oldest)| *oldest < log_first)
+                && topic.retention_change_index <= self.last_compared_index
+                && log_first > self.log_first_offset
+                && let Some((_, oldest)) =
+                    topic.locate_record(first).filter(|(_, oldest)| *oldest < log_first)
             {
                 return Err(format!(
                     "the log starts at {log_first}, but topic {name} still has offset {oldest}"
@@ -170,7 +177,7 @@ impl TopicChecker {
                 return Err(format!("topic {name} exceeds its retention {:?}", topic.retention));
             }
         }
-        (self.compared_index, self.log_first) = (self.model.index, log_first);
+        (self.last_compared_index, self.log_first_offset) = (self.model.applied_index, log_first);
         Ok(())
     }
 
@@ -188,17 +195,17 @@ impl TopicChecker {
         };
         // The model does not have the entries that the broker has applied in this iteration.
         let Some((batch, _)) =
-            self.model.topic_with_id(position.id).and_then(|it| it.record(position.offset))
+            self.model.topic_with_id(position.id).and_then(|it| it.locate_record(position.offset))
         else {
             return Ok(());
         };
-        if batch.topic_offsets().end <= core.state().offsets(Some(name)).start {
-            return violated(format!(
+        if batch.topic_offsets().end <= core.state().readable_offsets(Some(name)).start {
+            return violation_error(format!(
                 "offset {} of topic {name} is delivered after its trim",
                 position.offset
             ));
         }
-        if batch.appended_in < core.log().first_index() {
+        if batch.append_index < core.log().first_index() {
             coverage.record(match core.is_leader() {
                 true => "leader delivered relocated records",
                 false => "follower delivered relocated records",
@@ -217,36 +224,38 @@ impl TopicChecker {
         if let (IndexedSource::Topic(_, id @ None), Some(first)) = (&mut reader.source, batches.first()) {
             *id = first.position.topic.map(|topic| topic.id);
         }
-        let from = reader.next;
-        let expected: Vec<_> = self.unread(reader).take_while(|(offset, _)| *offset < next).collect();
+        let from = reader.next_offset;
+        let expected: Vec<_> = self.unread_batches(reader).take_while(|(offset, _)| *offset < next).collect();
         let is_equal = |(found, (offset, it)): (&DeliveredBatch, &(Offset, &ModelBatch))| {
-            found.offset.plus(found.skip.into()) == from.max(*offset)
+            found.first_offset.plus(found.records_to_skip.into()) == from.max(*offset)
                 && it.versions().any(|(position, batch)| {
                     (position, batch.digest()) == (found.position, found.batch.digest())
                 })
         };
         if next < from || batches.len() != expected.len() || !batches.iter().zip(&expected).all(is_equal) {
-            let offsets: Vec<_> = batches.iter().map(|batch| batch.offset.0).collect();
-            return violated(format!("{reader:?} got the wrong batches up to offset {next}: {offsets:?}"));
+            let offsets: Vec<_> = batches.iter().map(|batch| batch.first_offset.0).collect();
+            return violation_error(format!(
+                "{reader:?} got the wrong batches up to offset {next}: {offsets:?}"
+            ));
         }
-        reader.next = next;
+        reader.next_offset = next;
         Ok(())
     }
 
     /// Iterates over the batches that a reader has yet to get, each with the offset at which the reader sees it.
-    fn unread<'a>(
+    fn unread_batches<'a>(
         &'a self,
         reader: &'a IndexedReader,
     ) -> Box<dyn Iterator<Item = (Offset, &'a ModelBatch)> + 'a> {
         match &reader.source {
             IndexedSource::Topic(name, id) => {
                 let topic = id.map_or(self.model.topic(name), |id| self.model.topic_with_id(id));
-                let batches = topic.into_iter().flat_map(|topic| topic.batches_from(reader.next));
+                let batches = topic.into_iter().flat_map(|topic| topic.batches_from(reader.next_offset));
                 let batches = batches.filter(|it| it.batch.topic() == Some(*name));
                 Box::new(batches.map(|it| (it.topic_offsets().start, it)))
             }
             IndexedSource::Producer(name) => {
-                let batches = self.model.batches_from(reader.next).iter();
+                let batches = self.model.batches_from(reader.next_offset).iter();
                 Box::new(
                     batches
                         .filter(|it| self.model.is_written_by(it, name))
@@ -266,7 +275,7 @@ impl TopicChecker {
         let topic = self.model.topic_with_id(listed.id).filter(|topic| found.topic_id == Some(topic.id));
         let Some(topic) = topic else { return Ok(()) };
         let is_reached = |offset| {
-            topic.record(offset).map(|(batch, log_offset)| match at {
+            topic.locate_record(offset).map(|(batch, log_offset)| match at {
                 OffsetSpec::Now => false,
                 OffsetSpec::Offset(wanted) => log_offset >= wanted,
                 OffsetSpec::Time(wanted) => batch.position.topic.is_some_and(|it| it.written_ms >= wanted),
@@ -277,56 +286,64 @@ impl TopicChecker {
             found.end < found.first || found.end < listed.end && is_reached(found.end) != Some(true);
         let is_late = found.end > found.first && is_reached(Offset(found.end.0 - 1)) != Some(false);
         if is_early || is_late {
-            return violated(format!("the search for {at:?} in topic {} found {found:?}", listed.name));
+            return violation_error(format!(
+                "the search for {at:?} in topic {} found {found:?}",
+                listed.name
+            ));
         }
         Ok(())
     }
 
     /// Returns whether the topic that a reader has read from was deleted, or `None` if it has not read from any.
-    pub(crate) fn is_deleted(&self, reader: &IndexedReader) -> Option<bool> {
+    pub(crate) fn is_topic_deleted(&self, reader: &IndexedReader) -> Option<bool> {
         let IndexedSource::Topic(name, Some(id)) = reader.source else { return None };
         Some(self.model.ids.get(name) != Some(&id))
     }
 
     /// Returns whether a reader waits neither for a record nor for the error that its topic was deleted.
     pub(crate) fn is_caught_up(&self, reader: &IndexedReader) -> bool {
-        self.unread(reader).next().is_none() && self.is_deleted(reader) != Some(true)
+        self.unread_batches(reader).next().is_none() && self.is_topic_deleted(reader) != Some(true)
     }
 
     /// Requires the trims that are due now to be done by the end of the run: see [`Self::check_final`].
     pub(crate) fn require_trims(&mut self) {
-        let TopicModel { index, log_time_ms, trim_target, .. } = self.model;
-        self.due = DueTrims { index, log_time_ms, trim_target };
+        let TopicModel { applied_index: index, log_time_ms, trim_target, .. } = self.model;
+        self.due_trims = DueTrims { index, log_time_ms, trim_target };
     }
 
     /// Checks the acknowledged offsets, and that the required trims are done. The cluster must be quiescent.
     pub(crate) fn check_final(&self) -> Result<(), InvariantViolation> {
-        for &(offset, acknowledged) in &self.acknowledged {
+        for &(offset, acknowledged) in &self.acknowledged_offsets {
             let batch = self.model.batches_from(offset).first();
             let actual =
                 batch.and_then(|it| Some(it.position.topic_offset()?.plus(offset.0 - it.position.offset.0)));
             if acknowledged != actual {
-                return violated(format!(
+                return violation_error(format!(
                     "the record at offset {offset} has the topic offset {actual:?}, but got {acknowledged:?}"
                 ));
             }
         }
-        let DueTrims { index, log_time_ms, trim_target } = self.due;
-        if self.log_first < trim_target {
-            return violated(format!("the log still starts at {} instead of {trim_target}", self.log_first));
+        let DueTrims { index, log_time_ms, trim_target } = self.due_trims;
+        if self.log_first_offset < trim_target {
+            return violation_error(format!(
+                "the log still starts at {} instead of {trim_target}",
+                self.log_first_offset
+            ));
         }
-        for (name, topic) in self.topics().filter(|(_, topic)| topic.retention_set_in <= index) {
-            let Some((batch, offset)) = topic.record(*topic.first.start()) else { continue };
+        for (name, topic) in self.topics().filter(|(_, topic)| topic.retention_change_index <= index) {
+            let Some((batch, offset)) = topic.locate_record(*topic.first_offset_bounds.start()) else {
+                continue;
+            };
             let is_overdue = match topic.retention {
                 TopicRetention::Log => offset < trim_target,
                 TopicRetention::Own { age_ms, .. } => age_ms.is_some_and(|age_ms| {
-                    batch.appended_in > topic.retention_set_in
+                    batch.append_index > topic.retention_change_index
                         && batch.log_time_ms + age_ms + age_ms / RETENTION_TOLERANCE_DIVISOR < log_time_ms
                 }),
             };
             if is_overdue {
                 let retention = topic.retention;
-                return violated(format!(
+                return violation_error(format!(
                     "topic {name} still has log offset {offset}, against {retention:?}"
                 ));
             }
@@ -338,10 +355,10 @@ impl TopicChecker {
 /// Returns whether a topic exceeds its size limit by more than the tolerance. The tolerance does not hold for batches
 /// that were written before the limit was set.
 fn exceeds_size_limit(topic: &ModelTopic) -> bool {
-    let kept = topic.batches_from(*topic.first.start());
-    topic.retention.bytes().zip(kept.first()).is_some_and(|(limit, oldest)| {
+    let kept = topic.batches_from(*topic.first_offset_bounds.start());
+    topic.retention.size_limit_bytes().zip(kept.first()).is_some_and(|(limit, oldest)| {
         let tolerance = oldest.stored_bytes().max(limit / RETENTION_TOLERANCE_DIVISOR);
-        oldest.appended_in > topic.retention_set_in
+        oldest.append_index > topic.retention_change_index
             && kept.iter().map(ModelBatch::stored_bytes).sum::<u64>() >= limit + tolerance
     })
 }

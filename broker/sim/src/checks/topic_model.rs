@@ -28,18 +28,18 @@ pub(super) struct ModelBatch {
     pub(super) position: BatchPosition,
     pub(super) batch: Batch,
     /// The entry that appended the batch.
-    pub(super) appended_in: Index,
+    pub(super) append_index: Index,
     /// The entry with the newest copy of the batch.
-    pub(super) stored_in: Index,
+    pub(super) newest_copy_index: Index,
     pub(super) log_time_ms: u64,
     /// The copies that relocations made without the trimmed records, oldest first.
-    shortened: Vec<(BatchPosition, Batch)>,
+    trimmed_copies: Vec<(BatchPosition, Batch)>,
 }
 
 impl ModelBatch {
     /// Iterates over the original and its shortened copies, oldest first.
     pub(super) fn versions(&self) -> impl Iterator<Item = (BatchPosition, &Batch)> {
-        let copies = self.shortened.iter().map(|(position, batch)| (*position, batch));
+        let copies = self.trimmed_copies.iter().map(|(position, batch)| (*position, batch));
         std::iter::once((self.position, &self.batch)).chain(copies)
     }
 
@@ -55,17 +55,17 @@ impl ModelBatch {
             && copy.records().eq(original.records().skip(skipped as usize))
     }
     pub(super) fn log_offsets(&self) -> Range<Offset> {
-        self.position.offset..self.position.offset.plus(self.batch.count().into())
+        self.position.offset..self.position.offset.plus(self.batch.record_count().into())
     }
 
     /// Returns the topic offsets of the records. The batch must have a topic.
     pub(super) fn topic_offsets(&self) -> Range<Offset> {
         let first = self.position.topic_offset().expect("the batch has a topic");
-        first..first.plus(self.batch.count().into())
+        first..first.plus(self.batch.record_count().into())
     }
 
     pub(super) fn stored_bytes(&self) -> u64 {
-        let newest = self.shortened.last().map_or(&self.batch, |(_, batch)| batch);
+        let newest = self.trimmed_copies.last().map_or(&self.batch, |(_, batch)| batch);
         (self.position.prefix_bytes() + newest.bytes().len()) as u64
     }
 }
@@ -76,15 +76,15 @@ pub(super) struct ModelTopic {
     pub(super) id: TopicId,
     pub(super) retention: TopicRetention,
     /// The entry that set the retention.
-    pub(super) retention_set_in: Index,
+    pub(super) retention_change_index: Index,
     /// The offsets at which the topic may start.
-    pub(super) first: RangeInclusive<Offset>,
+    pub(super) first_offset_bounds: RangeInclusive<Offset>,
     /// All batches, including the trimmed ones.
     pub(super) batches: Vec<ModelBatch>,
 }
 
 impl ModelTopic {
-    pub(super) fn end(&self) -> Offset {
+    pub(super) fn end_offset(&self) -> Offset {
         self.batches.last().map(|last| last.topic_offsets().end).unwrap_or_default()
     }
 
@@ -94,7 +94,7 @@ impl ModelTopic {
     }
 
     /// Returns the batch that contains this topic offset, and the log offset of that record.
-    pub(super) fn record(&self, offset: Offset) -> Option<(&ModelBatch, Offset)> {
+    pub(super) fn locate_record(&self, offset: Offset) -> Option<(&ModelBatch, Offset)> {
         let batch = self.batches_from(offset).first()?;
         Some((batch, batch.position.offset.plus(offset.0 - batch.topic_offsets().start.0)))
     }
@@ -102,7 +102,7 @@ impl ModelTopic {
     /// Returns the earliest log time from which the age of a batch may count. For a batch that is older than the
     /// retention, the leader may derive it from a later batch and the wall-clock time between the two.
     fn age_start_ms(&self, batch: &ModelBatch) -> u64 {
-        if batch.appended_in > self.retention_set_in {
+        if batch.append_index > self.retention_change_index {
             return batch.log_time_ms;
         }
         let written_ms = |batch: &ModelBatch| batch.position.topic.map_or(0, |topic| topic.written_ms);
@@ -115,19 +115,21 @@ impl ModelTopic {
     }
 
     fn trim(&mut self, before: Offset) {
-        self.first = before.max(*self.first.start())..=before.max(*self.first.end());
+        self.first_offset_bounds =
+            before.max(*self.first_offset_bounds.start())..=before.max(*self.first_offset_bounds.end());
     }
 
     /// Allows the removal of the batches that the topic does not need to reach its size limit.
     fn apply_size_limit(&mut self) {
-        let Some(limit) = self.retention.bytes() else { return };
+        let Some(limit) = self.retention.size_limit_bytes() else { return };
         let mut bytes = 0;
         let oldest_needed = self.batches.iter().rfind(|batch| {
             bytes += batch.stored_bytes();
             bytes >= limit
         });
         if let Some(batch) = oldest_needed {
-            self.first = *self.first.start()..=batch.topic_offsets().start.max(*self.first.end());
+            self.first_offset_bounds = *self.first_offset_bounds.start()
+                ..=batch.topic_offsets().start.max(*self.first_offset_bounds.end());
         }
     }
 }
@@ -136,7 +138,7 @@ impl ModelTopic {
 #[derive(Debug, Default)]
 pub(super) struct TopicModel {
     /// The last applied entry.
-    pub(super) index: Index,
+    pub(super) applied_index: Index,
     pub(super) log_time_ms: u64,
     /// The highest offset up to which a trim of the log was requested.
     pub(super) trim_target: Offset,
@@ -180,11 +182,11 @@ impl TopicModel {
     /// # Errors
     /// Fails with a description if the entry does something that the model does not allow.
     pub(super) fn apply(&mut self, data: &Bytes) -> Result<(), String> {
-        self.index += 1;
+        self.applied_index += 1;
         if data.is_empty() {
             return Ok(());
         }
-        let effects = EntryEffectIter::open(data.clone()).map_err(|error| error.to_string())?;
+        let effects = EntryEffectIter::from_entry_data(data.clone()).map_err(|error| error.to_string())?;
         self.log_time_ms = effects.header.log_time_ms;
         for effect in effects {
             match effect.map_err(|error| error.to_string())? {
@@ -196,7 +198,9 @@ impl TopicModel {
                 EntryEffect::Trim(trim) => self.trim_target = self.trim_target.max(trim.op.before),
                 EntryEffect::ChangeTopic(change) => self.change_topic(&change.op)?,
                 EntryEffect::TrimTopic(trim) => self.apply_retention(&trim.op)?,
-                EntryEffect::SplitExtent(split) => self.existing(&split.op.name)?.apply_size_limit(),
+                EntryEffect::SplitExtent(split) => {
+                    self.existing_topic_mut(&split.op.topic_name)?.apply_size_limit();
+                }
                 EntryEffect::RelocateRecords(relocate) => self.relocate(relocate.op)?,
                 _ => {}
             }
@@ -204,33 +208,40 @@ impl TopicModel {
         Ok(())
     }
 
-    fn create(&mut self, name: &str, retention: TopicRetention) {
-        let (id, first) = (TopicId(self.topics.len() as u64 + 1), Offset(0)..=Offset(0));
-        let topic = ModelTopic { id, retention, retention_set_in: self.index, first, batches: Vec::new() };
+    fn create_topic(&mut self, name: &str, retention: TopicRetention) {
+        let (id, first_offset_bounds) = (TopicId(self.topics.len() as u64 + 1), Offset(0)..=Offset(0));
+        let topic = ModelTopic {
+            id,
+            retention,
+            retention_change_index: self.applied_index,
+            first_offset_bounds,
+            batches: Vec::new(),
+        };
         self.ids.insert(name.to_owned(), id);
         self.topics.insert(id, topic);
     }
 
-    fn existing(&mut self, name: &str) -> Result<&mut ModelTopic, String> {
+    fn existing_topic_mut(&mut self, name: &str) -> Result<&mut ModelTopic, String> {
         self.topic_mut(name).ok_or_else(|| format!("topic {name} is changed, but does not exist"))
     }
 
     fn append(&mut self, batch: Batch, position: BatchPosition) -> Result<(), String> {
-        let Self { index, log_time_ms, .. } = *self;
+        let Self { applied_index, log_time_ms, .. } = *self;
         let appended = ModelBatch {
             position,
             batch,
-            appended_in: index,
-            stored_in: index,
+            append_index: applied_index,
+            newest_copy_index: applied_index,
             log_time_ms,
-            shortened: Vec::new(),
+            trimmed_copies: Vec::new(),
         };
         if let Some(name) = appended.batch.topic() {
             if !self.ids.contains_key(name) {
-                self.create(name, TopicRetention::Log);
+                self.create_topic(name, TopicRetention::Log);
             }
-            let topic = self.existing(name)?;
-            let (found, expected) = (position.topic.map(|it| (it.id, it.offset)), (topic.id, topic.end()));
+            let topic = self.existing_topic_mut(name)?;
+            let (found, expected) =
+                (position.topic.map(|it| (it.id, it.offset)), (topic.id, topic.end_offset()));
             if found != Some(expected) {
                 return Err(format!("a batch of topic {name} is at {found:?} instead of {expected:?}"));
             }
@@ -242,11 +253,12 @@ impl TopicModel {
     }
 
     fn check_compare(&mut self, commit: &Commit) -> Result<(), String> {
-        let Some((name, operator, given)) = self.compares.remove(&(commit.producer, commit.first)) else {
+        let Some((name, operator, given)) = self.compares.remove(&(commit.producer, commit.first_sequence))
+        else {
             return Ok(());
         };
-        let end = self.topic(name).map(ModelTopic::end).unwrap_or_default();
-        if operator.holds(&end, &given) != commit.failed_compare.is_none() {
+        let end = self.topic(name).map(ModelTopic::end_offset).unwrap_or_default();
+        if operator.evaluate(&end, &given) != commit.failed_compare.is_none() {
             return Err(format!(
                 "topic {name} ends at {end}, but `{operator:?} {given}` has the wrong result"
             ));
@@ -258,15 +270,17 @@ impl TopicModel {
         &mut self,
         ChangeTopicRequest { name, change }: &ChangeTopicRequest,
     ) -> Result<(), String> {
-        let (index, current) = (self.index, self.ids.get(name).copied());
+        let (index, current) = (self.applied_index, self.ids.get(name).copied());
         match *change {
-            TopicChange::Create(retention) if current.is_none() => self.create(name, retention),
+            TopicChange::Create(retention) if current.is_none() => self.create_topic(name, retention),
             TopicChange::SetRetention(id, retention) if current == Some(id) => {
-                let topic = self.existing(name)?;
-                (topic.retention, topic.retention_set_in) = (retention, index);
+                let topic = self.existing_topic_mut(name)?;
+                (topic.retention, topic.retention_change_index) = (retention, index);
                 topic.apply_size_limit();
             }
-            TopicChange::Trim(id, before) if current == Some(id) => self.existing(name)?.trim(before),
+            TopicChange::Trim(id, before) if current == Some(id) => {
+                self.existing_topic_mut(name)?.trim(before);
+            }
             TopicChange::Delete(id) if current == Some(id) => _ = self.ids.remove(name),
             _ => return Err(format!("{change:?} is applied to topic {name}, whose id is {current:?}")),
         }
@@ -274,43 +288,53 @@ impl TopicModel {
     }
 
     /// Applies a trim that the leader has initiated. The topic's retention must allow it.
-    fn apply_retention(&mut self, TrimTopic { name, before, .. }: &TrimTopic) -> Result<(), String> {
+    fn apply_retention(
+        &mut self,
+        TrimTopic { name, new_first_offset, .. }: &TrimTopic,
+    ) -> Result<(), String> {
         let Self { trim_target, log_time_ms, .. } = *self;
-        let topic = self.existing(name)?;
+        let topic = self.existing_topic_mut(name)?;
         let is_expired = |(batch, log_offset): (&ModelBatch, Offset)| match topic.retention {
             TopicRetention::Log => log_offset < trim_target,
             TopicRetention::Own { age_ms, .. } => {
                 age_ms.is_some_and(|age_ms| topic.age_start_ms(batch).saturating_add(age_ms) <= log_time_ms)
             }
         };
-        if before > topic.first.end() && !topic.record(Offset(before.0 - 1)).is_some_and(is_expired) {
+        if new_first_offset > topic.first_offset_bounds.end()
+            && !topic.locate_record(Offset(new_first_offset.0 - 1)).is_some_and(is_expired)
+        {
             return Err(format!(
-                "topic {name} is trimmed to {before}, against its retention {:?}",
+                "topic {name} is trimmed to {new_first_offset}, against its retention {:?}",
                 topic.retention
             ));
         }
-        topic.trim(*before);
+        topic.trim(*new_first_offset);
         Ok(())
     }
 
     fn relocate(
         &mut self,
-        RelocateRecords { name, first, mut batches, .. }: RelocateRecords,
+        RelocateRecords { topic_name, first_offset, mut batches, .. }: RelocateRecords,
     ) -> Result<(), String> {
-        let index = self.index;
-        let topic = self.existing(&name)?;
+        let index = self.applied_index;
+        let topic = self.existing_topic_mut(&topic_name)?;
         while !batches.is_empty() {
             let copy = StoredBatch::take_verified(&mut batches).map_err(|error| error.to_string())?;
             let batch = Batch::parse(copy.batch).map_err(|error| error.to_string())?;
             let at = topic.batches.partition_point(|it| it.log_offsets().end <= copy.position.offset);
             match topic.batches.get_mut(at) {
-                Some(it) if it.is_copied_from(first, copy.position, &batch) => {
-                    it.stored_in = index;
+                Some(it) if it.is_copied_from(first_offset, copy.position, &batch) => {
+                    it.newest_copy_index = index;
                     if copy.position != it.position {
-                        it.shortened.push((copy.position, batch));
+                        it.trimmed_copies.push((copy.position, batch));
                     }
                 }
-                _ => return Err(format!("a relocated batch of topic {name} differs: {:?}", copy.position)),
+                _ => {
+                    return Err(format!(
+                        "a relocated batch of topic {topic_name} differs: {:?}",
+                        copy.position
+                    ));
+                }
             }
         }
         Ok(())

@@ -41,15 +41,15 @@ impl SimClient {
                 if let Some(id) = query_id {
                     recorder.record(&HistoryEvent::NextSequence { id, next: state.next.0 })?;
                 }
-                if self.anonymous {
+                if self.is_anonymous {
                     self.name = session_name(id);
                 }
                 self.writer = WriterState::Open { key, id, epoch, next, in_flight: 0, next_batch_at: now };
             }
             ClientCoreEvent::OpenFailed { reason, .. } => {
-                self.reopen(now);
+                self.reopen_producer(now);
                 if let OpenProducerFailure::Rejected(rejection @ Rejection::Retired) = &reason {
-                    self.handle_failure(now, Some(rejection));
+                    self.handle_producer_failure(now, Some(rejection));
                 }
             }
             ClientCoreEvent::WriteFinished { producer, first, count, outcome } => {
@@ -58,13 +58,13 @@ impl SimClient {
                 self.record_outcome(now, (producer, first, count), outcome, id, recorder)?;
             }
             ClientCoreEvent::CallSucceeded { call, response: Response::Retire(_) | Response::Revoke(()) } => {
-                let name = self.retiring.remove(&call).unwrap_or_default();
+                let name = self.retiring_producers.remove(&call).unwrap_or_default();
                 if name == self.name {
-                    self.rename(now);
+                    self.switch_producer_name(now);
                 }
             }
             ClientCoreEvent::Records { batches, names, .. } => {
-                self.names.extend(names);
+                self.producer_names.extend(names);
                 for stored in batches {
                     self.record_read(&stored, recorder)?;
                 }
@@ -73,9 +73,9 @@ impl SimClient {
                 reason: SubscriptionFailure::Rejected(Rejection::OffsetOutOfRange { first, .. }),
                 ..
             } => {
-                self.subscription = self.core.subscribe(self.time(now), first);
-                self.reader += 1;
-                recorder.record(&HistoryEvent::Subscribed { reader: self.reader, from: first.0 })?;
+                self.subscription = self.core.subscribe(self.local_time(now), first);
+                self.reader_id += 1;
+                recorder.record(&HistoryEvent::Subscribed { reader: self.reader_id, from: first.0 })?;
             }
             ClientCoreEvent::SubscriptionEnded { reason, .. } => {
                 return Err(InvariantViolation(format!("the subscription of {} ended: {reason}", self.name)));
@@ -117,10 +117,11 @@ impl SimClient {
                     ranges: offset_ranges(count, offset, &rest),
                     duplicate,
                 })?;
-                self.confirmed = self.confirmed.max(first.plus(count.into()));
+                self.confirmed_end_sequence = self.confirmed_end_sequence.max(first.plus(count.into()));
                 let is_new =
                     |started: (LocalProducerId, Sequence)| started.0 == producer && started.1 <= first;
-                self.written_after_faults |= !duplicate && self.started_after_faults.is_some_and(is_new);
+                self.has_written_after_faults |=
+                    !duplicate && self.last_batch_after_faults.is_some_and(is_new);
             }
             BatchOutcome::AlreadyCommitted => recorder.record(&HistoryEvent::AlreadyWritten { id })?,
             BatchOutcome::Failed(reason) => {
@@ -130,11 +131,11 @@ impl SimClient {
                 if let Some(rejection) = rejection.filter(|_| self.is_current_producer(producer)) {
                     recorder.record_aborted(&self.name, (first, count), rejection)?;
                 }
-                self.handle_failure(now, rejection);
+                self.handle_producer_failure(now, rejection);
             }
             BatchOutcome::Unknown { last } => {
                 recorder.record(&HistoryEvent::Unknown { id, reason: format!("{last:?}") })?;
-                self.handle_failure(now, last.as_ref());
+                self.handle_producer_failure(now, last.as_ref());
             }
             BatchOutcome::TxnCommitted(_) => unreachable!("the key-value workload handles transactions"),
         }
@@ -160,20 +161,20 @@ impl SimClient {
         stored: &DeliveredBatch,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
-        let DeliveredBatch { offset, batch, skip, .. } = stored;
+        let DeliveredBatch { first_offset, batch, records_to_skip, .. } = stored;
         let session = session_name(batch.producer());
-        let name = self.names.get(&batch.producer()).unwrap_or(&session);
-        let summary = record_content::summarize(name, *offset, batch, *skip)?;
-        recorder.record(&HistoryEvent::Read { reader: self.reader, batch: summary })
+        let name = self.producer_names.get(&batch.producer()).unwrap_or(&session);
+        let summary = record_content::summarize_batch(name, *first_offset, batch, *records_to_skip)?;
+        recorder.record(&HistoryEvent::Read { reader: self.reader_id, batch: summary })
     }
 
     /// Handles a failed batch or a failure to open the producer. The client keeps using the producer as long as it is
     /// open.
-    fn handle_failure(&mut self, now: MonotonicTime, rejection: Option<&Rejection>) {
+    fn handle_producer_failure(&mut self, now: MonotonicTime, rejection: Option<&Rejection>) {
         match rejection {
             Some(Rejection::Fenced { .. }) if self.has_successor => self.writer = WriterState::Retired,
-            Some(Rejection::Fenced { .. } | Rejection::SessionExpired) => self.reopen(now),
-            Some(Rejection::Retired) => self.rename(now),
+            Some(Rejection::Fenced { .. } | Rejection::SessionExpired) => self.reopen_producer(now),
+            Some(Rejection::Retired) => self.switch_producer_name(now),
             _ => {}
         }
     }

@@ -15,7 +15,7 @@ use crate::{
 
 impl SimWorld {
     /// Runs a client until it is idle.
-    pub(crate) fn wake(&mut self, number: usize) -> Result<(), InvariantViolation> {
+    pub(crate) fn wake_client(&mut self, number: usize) -> Result<(), InvariantViolation> {
         let now = self.now;
         let client = &mut self.clients[number];
         if client.is_frozen(now) {
@@ -24,16 +24,16 @@ impl SimWorld {
             return Ok(());
         }
         client.wake_at = client.wake_at.filter(|at| *at > now);
-        client.core.handle_timeout(client.time(now));
-        let mut next = client.act(now, &mut self.recorder)?;
+        client.core.handle_timeout(client.local_time(now));
+        let mut next = client.run_due_actions(now, &mut self.recorder)?;
         loop {
             let client = &mut self.clients[number];
             if let Some(event) = client.core.poll_event() {
                 self.coverage.record_client_event(&event);
                 client.handle_event(now, event, &mut self.recorder)?;
-                next = next.min(client.act(now, &mut self.recorder)?);
+                next = next.min(client.run_due_actions(now, &mut self.recorder)?);
             } else if let Some(transmit) = client.core.poll_transmit() {
-                self.transmit(number, transmit);
+                self.execute_client_io(number, transmit);
             } else {
                 break;
             }
@@ -47,7 +47,7 @@ impl SimWorld {
         Ok(())
     }
 
-    fn transmit(&mut self, number: usize, transmit: IoAction) {
+    fn execute_client_io(&mut self, number: usize, transmit: IoAction) {
         let generation = self.clients[number].generation;
         match transmit {
             IoAction::Connect { broker, .. } => {
@@ -78,25 +78,25 @@ impl SimWorld {
     }
 
     /// Returns the time until which a client is frozen, or `None` if it is not frozen.
-    pub(crate) fn frozen_until(&self, number: usize) -> Option<MonotonicTime> {
+    pub(crate) fn client_frozen_until(&self, number: usize) -> Option<MonotonicTime> {
         Some(&self.clients[number])
             .filter(|client| client.is_frozen(self.now))
             .map(|client| client.frozen_until)
     }
 
     /// Returns the client that should get a message, or `None` if it has restarted since the message was sent.
-    fn recipient(&mut self, number: usize, generation: u64) -> Option<&mut SimClient> {
+    fn client_of_generation(&mut self, number: usize, generation: u64) -> Option<&mut SimClient> {
         Some(&mut self.clients[number]).filter(|client| client.generation == generation)
     }
 
-    pub(crate) fn client_connected(&mut self, number: usize, generation: u64, hello: &ServerHello) {
+    pub(crate) fn handle_client_connected(&mut self, number: usize, generation: u64, hello: &ServerHello) {
         let now = self.now;
-        if let Some(client) = self.recipient(number, generation) {
-            client.core.handle_connected(client.time(now), hello.broker, hello);
+        if let Some(client) = self.client_of_generation(number, generation) {
+            client.core.handle_connected(client.local_time(now), hello.broker, hello);
         }
     }
 
-    pub(crate) fn client_received_response(
+    pub(crate) fn handle_client_response(
         &mut self,
         number: usize,
         generation: u64,
@@ -105,22 +105,22 @@ impl SimWorld {
         response: Response,
     ) {
         let now = self.now;
-        if let Some(client) = self.recipient(number, generation) {
-            client.core.handle_response(client.time(now), BrokerId(broker), id, response);
+        if let Some(client) = self.client_of_generation(number, generation) {
+            client.core.handle_response(client.local_time(now), BrokerId(broker), id, response);
         }
     }
 
-    pub(crate) fn client_disconnected(&mut self, number: usize, generation: u64, broker: u64) {
+    pub(crate) fn handle_client_disconnected(&mut self, number: usize, generation: u64, broker: u64) {
         let now = self.now;
-        if let Some(client) = self.recipient(number, generation) {
+        if let Some(client) = self.client_of_generation(number, generation) {
             client.connections.remove(&BrokerId(broker));
-            client.core.handle_disconnected(client.time(now), BrokerId(broker));
+            client.core.handle_disconnected(client.local_time(now), BrokerId(broker));
         }
     }
 
     /// Starts a client, which subscribes to the log.
     pub(crate) fn start_client(&mut self, number: usize) -> Result<(), InvariantViolation> {
-        let reader = self.clients[number].reader;
+        let reader = self.clients[number].reader_id;
         self.schedule_at(self.now, SimEvent::Wake { client: number });
         self.recorder.record(&consistency_check::HistoryEvent::Subscribed { reader, from: 0 })
     }
@@ -138,7 +138,7 @@ impl SimWorld {
     pub(crate) fn retire_producer(&mut self, number: usize) {
         let now = self.now;
         if !self.clients[number].is_frozen(now) {
-            self.clients[number].retire(now);
+            self.clients[number].retire_producer(now);
             self.schedule_at(now, SimEvent::Wake { client: number });
         }
     }
@@ -156,7 +156,11 @@ impl SimWorld {
     }
 
     /// Freezes the client, and starts a successor that takes over its producer.
-    pub(crate) fn make_zombie(&mut self, number: usize, for_us: u64) -> Result<(), InvariantViolation> {
+    pub(crate) fn make_zombie_producer(
+        &mut self,
+        number: usize,
+        for_us: u64,
+    ) -> Result<(), InvariantViolation> {
         let now = self.now;
         if !self.clients[number].freeze_for_successor(now, now + for_us) {
             return Ok(());

@@ -16,7 +16,7 @@ use sequor_client::core::LocalProducerId;
 use sequor_protocol::{Offset, OffsetSpan, Rejection, Sequence};
 use sequor_state::entry_effects::{EntryDecodeError, EntryEffectIter};
 
-use super::record_content::summarize;
+use super::record_content::summarize_batch;
 use crate::{
     checks::{invariants::InvariantViolation, topic_checker::TopicChecker},
     consistency_check::{
@@ -34,7 +34,7 @@ pub(crate) struct HistoryRecorder {
     pub(crate) topics: TopicChecker,
     last_id: u64,
     /// Number of batches that the client library has split.
-    splits: u64,
+    split_batch_count: u64,
 }
 
 impl HistoryRecorder {
@@ -49,8 +49,8 @@ impl HistoryRecorder {
     /// # Errors
     /// Returns the first violation that the recorded events contain.
     pub(crate) fn record(&mut self, event: &HistoryEvent) -> Result<(), InvariantViolation> {
-        self.checker.push(event);
-        self.checker.violation().map_or(Ok(()), |violation| Err(violation.into()))
+        self.checker.process_event(event);
+        self.checker.first_violation().map_or(Ok(()), |violation| Err(violation.into()))
     }
 
     /// If a batch was rejected because some of its sequence numbers are aborted, records those sequence numbers as
@@ -77,7 +77,7 @@ impl HistoryRecorder {
         archive: &[Bytes],
         coverage: &mut StateCoverageCounters,
     ) -> Result<HistoryStats, InvariantViolation> {
-        if self.splits > 0 {
+        if self.split_batch_count > 0 {
             coverage.record("batch split by the client");
         }
         self.record(&HistoryEvent::Started { brokers: cores.len() as u64 })?;
@@ -99,12 +99,12 @@ impl HistoryRecorder {
         let unreadable =
             |cause: EntryDecodeError| InvariantViolation(format!("an entry cannot be read: {cause}"));
         let mut converter = LogEventConverter::new(core.status().id.0);
-        for data in entries(core, archive).filter(|data| !data.as_ref().is_ok_and(Bytes::is_empty)) {
-            for effect in EntryEffectIter::open(data?).map_err(unreadable)? {
+        for data in applied_payloads(core, archive).filter(|data| !data.as_ref().is_ok_and(Bytes::is_empty)) {
+            for effect in EntryEffectIter::from_entry_data(data?).map_err(unreadable)? {
                 let effect = effect.map_err(unreadable)?;
                 coverage.record_effect(&effect);
-                for mut event in
-                    converter.convert(&effect, |name, offset, batch| summarize(name, offset, batch, 0))?
+                for mut event in converter
+                    .convert(&effect, |name, offset, batch| summarize_batch(name, offset, batch, 0))?
                 {
                     if let HistoryEvent::Keys(KvHistoryEvent::LogRevision { write, .. }) = &mut event {
                         // Keys outside the prefix belong to no request in the history (`client/large_requests.rs`).
@@ -120,7 +120,7 @@ impl HistoryRecorder {
 
 /// Returns the payloads of the entries that a broker has applied. Trimmed entries come from `archive`, which holds all
 /// entries from index 1 on.
-pub(crate) fn entries<'a>(
+pub(crate) fn applied_payloads<'a>(
     core: &'a BrokerCore,
     archive: &'a [Bytes],
 ) -> impl Iterator<Item = Result<Bytes, InvariantViolation>> + 'a {
@@ -154,13 +154,13 @@ pub(crate) struct InFlightBatches(BTreeMap<(LocalProducerId, Sequence), Recorded
 #[derive(Clone, Copy, Debug)]
 struct RecordedAttempt {
     id: u64,
-    count: u32,
+    record_count: u32,
 }
 
 impl InFlightBatches {
     /// Registers an append attempt as in flight.
-    pub(crate) fn insert(&mut self, producer: LocalProducerId, first: Sequence, id: u64, count: u32) {
-        self.0.insert((producer, first), RecordedAttempt { id, count });
+    pub(crate) fn insert(&mut self, producer: LocalProducerId, first: Sequence, id: u64, record_count: u32) {
+        self.0.insert((producer, first), RecordedAttempt { id, record_count });
     }
 
     /// Removes the attempt that an outcome belongs to, and returns its id. Splits a larger attempt if necessary.
@@ -184,7 +184,7 @@ impl InFlightBatches {
             self.split(producer, begin, first.0 - begin.0, recorder)?;
         }
         self.split(producer, first, count.into(), recorder)?;
-        let whole = self.0.remove(&(producer, first)).filter(|attempt| attempt.count == count);
+        let whole = self.0.remove(&(producer, first)).filter(|attempt| attempt.record_count == count);
         whole.map(|attempt| attempt.id).ok_or_else(not_sent)
     }
 
@@ -196,15 +196,18 @@ impl InFlightBatches {
         keep: u64,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
-        let Some(attempt) = self.0.get_mut(&(producer, first)).filter(|it| u64::from(it.count) > keep) else {
+        let Some(attempt) = self.0.get_mut(&(producer, first)).filter(|it| u64::from(it.record_count) > keep)
+        else {
             return Ok(());
         };
         let count = u32::try_from(keep).expect("less than the attempt has");
-        let (id, rest) =
-            (attempt.id, RecordedAttempt { id: recorder.next_id(), count: attempt.count - count });
-        attempt.count = count;
-        self.insert(producer, first.plus(keep), rest.id, rest.count);
-        recorder.splits += 1;
+        let (id, rest) = (
+            attempt.id,
+            RecordedAttempt { id: recorder.next_id(), record_count: attempt.record_count - count },
+        );
+        attempt.record_count = count;
+        self.insert(producer, first.plus(keep), rest.id, rest.record_count);
+        recorder.split_batch_count += 1;
         recorder.record(&HistoryEvent::Split { id, count, rest: rest.id })
     }
 

@@ -21,7 +21,7 @@ use sequor_protocol::{
 };
 
 use super::{
-    super::random::{chance, within},
+    super::random::{chance_per_mille, random_in_range},
     NEVER, REOPEN_DELAY_US, SimClient, TIMEOUT_US, TTL_US,
     history_recorder::HistoryRecorder,
     record_content,
@@ -63,9 +63,9 @@ pub(super) struct KvWorkload {
     /// All sessions of the client. Events for abandoned sessions may still arrive.
     pub(super) sessions: BTreeSet<LocalProducerId>,
     /// Transactions without an outcome, by their first sequence number.
-    in_flight: BTreeMap<(LocalProducerId, Sequence), PendingRequest>,
+    in_flight_txns: BTreeMap<(LocalProducerId, Sequence), PendingRequest>,
     /// The pending reads, and the pending transactions that use an idempotency key instead of the session.
-    calls: BTreeMap<CallId, PendingRequest>,
+    pending_calls: BTreeMap<CallId, PendingRequest>,
     /// The client's watch, and its id in the history.
     watch: Option<(LocalSubscriptionId, u64)>,
     /// The last values of the keys that the client has seen.
@@ -73,14 +73,14 @@ pub(super) struct KvWorkload {
     /// The newest revision that the client has observed.
     newest_revision: u64,
     /// The newest revision that the client has observed since its last restart.
-    newest_since_restart: u64,
+    newest_revision_since_restart: u64,
     /// The client's watch has delivered all changes up to this revision.
-    watch_progress: u64,
+    watched_revision: u64,
     next_request_at: MonotonicTime,
     /// The client has sent a write after the last fault.
     wrote_after_faults: bool,
     /// The fencing tokens that the client holds.
-    tokens: Vec<Token>,
+    fencing_tokens: Vec<Token>,
     pub(super) lock_state: LockState,
 }
 
@@ -102,7 +102,7 @@ struct PendingRequest {
     id: u64,
     request: KvHistoryRequest,
     /// The ID of the append attempt in the history, if the transaction appends a record.
-    record: Option<u64>,
+    append_attempt_id: Option<u64>,
 }
 
 impl KvWorkload {
@@ -110,9 +110,9 @@ impl KvWorkload {
     /// `newest`.
     pub(super) fn is_done(&self, newest: Revision) -> bool {
         self.wrote_after_faults
-            && self.in_flight.is_empty()
-            && self.calls.is_empty()
-            && self.watch_progress == newest.0
+            && self.in_flight_txns.is_empty()
+            && self.pending_calls.is_empty()
+            && self.watched_revision == newest.0
     }
 
     /// Resets the workload when the client restarts. Keeps only the newest observed revision.
@@ -126,12 +126,12 @@ impl KvWorkload {
     }
 
     /// Returns the session and its next sequence number, if it is open.
-    pub(super) fn open_session(&self) -> Option<(LocalProducerId, ProducerId, Sequence)> {
+    pub(super) fn current_session(&self) -> Option<(LocalProducerId, ProducerId, Sequence)> {
         let SessionState::Open { key, id, next } = self.session else { return None };
         Some((key, id, next))
     }
 
-    fn owns(&self, producer: LocalProducerId) -> bool {
+    fn owns_session(&self, producer: LocalProducerId) -> bool {
         self.sessions.contains(&producer)
     }
 
@@ -144,7 +144,7 @@ impl KvWorkload {
 
     fn observe_revision(&mut self, revision: u64) {
         self.newest_revision = self.newest_revision.max(revision);
-        self.newest_since_restart = self.newest_since_restart.max(revision);
+        self.newest_revision_since_restart = self.newest_revision_since_restart.max(revision);
     }
 
     fn observe_value(&mut self, key: &str, value: Option<&str>) {
@@ -155,7 +155,7 @@ impl KvWorkload {
     }
 
     pub(super) fn random_recent_revision(&self, random: &mut ChaCha8Rng) -> u64 {
-        within(
+        random_in_range(
             random,
             (self.newest_revision.saturating_sub(REVISIONS_BACK_MAX).max(1), self.newest_revision.max(1)),
         )
@@ -170,56 +170,68 @@ impl SimClient {
         recorder: &mut HistoryRecorder,
     ) -> Result<MonotonicTime, InvariantViolation> {
         if self.kv_workload.watch.is_none() {
-            self.watch(now, None, recorder)?;
+            self.start_watch(now, None, recorder)?;
         }
         if self.kv_workload.next_request_at > now {
             return Ok(self.kv_workload.next_request_at);
         }
-        let is_full = self.kv_workload.in_flight.len() + self.kv_workload.calls.len() >= IN_FLIGHT_MAX;
+        let is_full =
+            self.kv_workload.in_flight_txns.len() + self.kv_workload.pending_calls.len() >= IN_FLIGHT_MAX;
         match self.kv_workload.session {
             SessionState::Closed => {
-                let (ttl, deadline) =
-                    (Duration::from_micros(within(&mut self.random, TTL_US)), self.deadline(now, TIMEOUT_US));
-                let key = self.core.open_session(self.time(now), ttl, ProducerOptions::default(), deadline);
+                let (ttl, deadline) = (
+                    Duration::from_micros(random_in_range(&mut self.random, TTL_US)),
+                    self.random_deadline(now, TIMEOUT_US),
+                );
+                let key =
+                    self.core.open_session(self.local_time(now), ttl, ProducerOptions::default(), deadline);
                 self.kv_workload.sessions.insert(key);
                 self.kv_workload.session = SessionState::Opening(key);
                 Ok(NEVER)
             }
             SessionState::Open { .. }
-                if self.stopping && (self.kv_workload.wrote_after_faults || is_full) =>
+                if self.has_fault_phase_ended && (self.kv_workload.wrote_after_faults || is_full) =>
             {
                 Ok(NEVER)
             }
             SessionState::Open { .. } if !is_full => {
-                let is_long = chance(&mut self.random, LONG_PAUSES_PER_MILLE);
+                let is_long = chance_per_mille(&mut self.random, LONG_PAUSES_PER_MILLE);
                 self.kv_workload.next_request_at =
-                    now + within(&mut self.random, if is_long { LONG_PAUSE_US } else { PAUSE_US });
-                let draw = if self.stopping { 1000 } else { within(&mut self.random, (0, 999)) };
+                    now + random_in_range(&mut self.random, if is_long { LONG_PAUSE_US } else { PAUSE_US });
+                let draw = if self.has_fault_phase_ended {
+                    1000
+                } else {
+                    random_in_range(&mut self.random, (0, 999))
+                };
                 if draw < READS_PER_MILLE {
                     self.read_keys(now, recorder)?;
                 } else if draw < READS_PER_MILLE + COMPACTIONS_PER_MILLE {
                     let revision = Revision(self.kv_workload.random_recent_revision(&mut self.random));
-                    let deadline = self.deadline(now, TIMEOUT_US);
+                    let deadline = self.random_deadline(now, TIMEOUT_US);
                     self.core.call(
-                        self.time(now),
+                        self.local_time(now),
                         RetainRequest { oldest: Some(revision), history_ms: None },
                         deadline,
                     );
                 } else if draw < READS_PER_MILLE + COMPACTIONS_PER_MILLE + TRIMS_PER_MILLE {
-                    let read = self.core.position(self.subscription).unwrap_or_default().0;
-                    let before = Offset(within(&mut self.random, (read - read / 4, read)));
-                    let deadline = self.deadline(now, TIMEOUT_US);
-                    self.core.call(self.time(now), TrimRequest { before, reclaim_now: true }, deadline);
+                    let read = self.core.subscription_position(self.subscription).unwrap_or_default().0;
+                    let before = Offset(random_in_range(&mut self.random, (read - read / 4, read)));
+                    let deadline = self.random_deadline(now, TIMEOUT_US);
+                    self.core.call(self.local_time(now), TrimRequest { before, reclaim_now: true }, deadline);
                 } else if draw < READS_PER_MILLE + COMPACTIONS_PER_MILLE + TRIMS_PER_MILLE + WATCHES_PER_MILLE
                 {
                     let from = self.kv_workload.random_recent_revision(&mut self.random) + 1;
-                    self.watch(now, Some(from), recorder)?;
-                } else if draw < 1000 - RETAINS_PER_MILLE || self.stopping {
+                    self.start_watch(now, Some(from), recorder)?;
+                } else if draw < 1000 - RETAINS_PER_MILLE || self.has_fault_phase_ended {
                     self.transact(now, recorder)?;
                 } else {
-                    let history_ms = Some(within(&mut self.random, HISTORY_MS));
-                    let deadline = self.deadline(now, TIMEOUT_US);
-                    self.core.call(self.time(now), RetainRequest { oldest: None, history_ms }, deadline);
+                    let history_ms = Some(random_in_range(&mut self.random, HISTORY_MS));
+                    let deadline = self.random_deadline(now, TIMEOUT_US);
+                    self.core.call(
+                        self.local_time(now),
+                        RetainRequest { oldest: None, history_ms },
+                        deadline,
+                    );
                 }
                 Ok(self.kv_workload.next_request_at)
             }
@@ -227,7 +239,7 @@ impl SimClient {
         }
     }
 
-    fn watch(
+    fn start_watch(
         &mut self,
         now: MonotonicTime,
         from: Option<u64>,
@@ -238,9 +250,9 @@ impl SimClient {
         }
         let watch = WatchQuery::new(KeyRange::prefix(KEYS_PREFIX));
         let watch = from.map_or(watch.clone().with_snapshot(), |from| watch.since(Revision(from)));
-        let (subscription, watcher) = (self.core.watch(self.time(now), watch), recorder.next_id());
+        let (subscription, watcher) = (self.core.watch(self.local_time(now), watch), recorder.next_id());
         self.kv_workload.watch = Some((subscription, watcher));
-        self.kv_workload.watch_progress = from.map_or(0, |from| from - 1);
+        self.kv_workload.watched_revision = from.map_or(0, |from| from - 1);
         recorder.record(&HistoryEvent::Keys(KvHistoryEvent::WatchStarted { watcher, from }))
     }
 
@@ -250,23 +262,23 @@ impl SimClient {
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
         self.maybe_send_large_read(now);
-        let at =
-            chance(&mut self.random, 300).then(|| self.kv_workload.random_recent_revision(&mut self.random));
+        let at = chance_per_mille(&mut self.random, 300)
+            .then(|| self.kv_workload.random_recent_revision(&mut self.random));
         let query = RangeQuery { at: at.map(Revision), ..RangeQuery::new(KeyRange::prefix(KEYS_PREFIX)) };
-        let deadline = self.deadline(now, TIMEOUT_US);
-        let target = match within(&mut self.random, (0, 3)) {
+        let deadline = self.random_deadline(now, TIMEOUT_US);
+        let target = match random_in_range(&mut self.random, (0, 3)) {
             0 => TargetBroker::Any { stale: false },
             1 => TargetBroker::Any { stale: true },
             _ => TargetBroker::Leader,
         };
         let call =
-            self.core.call_to(self.time(now), target, RangeRequest { query, history: false }, deadline);
-        let min_revision =
-            (target == TargetBroker::Any { stale: true }).then_some(self.kv_workload.newest_since_restart);
+            self.core.call_to(self.local_time(now), target, RangeRequest { query, history: false }, deadline);
+        let min_revision = (target == TargetBroker::Any { stale: true })
+            .then_some(self.kv_workload.newest_revision_since_restart);
         let request = KvHistoryRequest { min_revision, ..KvHistoryRequest::read_all(at) };
         let id = recorder.next_id();
         recorder.record(&HistoryEvent::Keys(KvHistoryEvent::Request { id, request: request.clone() }))?;
-        self.kv_workload.calls.insert(call, PendingRequest { id, request, record: None });
+        self.kv_workload.pending_calls.insert(call, PendingRequest { id, request, append_attempt_id: None });
         Ok(())
     }
 
@@ -277,45 +289,51 @@ impl SimClient {
     ) -> Result<(), InvariantViolation> {
         let SessionState::Open { key, id: producer, next } = self.kv_workload.session else { return Ok(()) };
         let id = recorder.next_id();
-        let TxnPlan { request, fence_op, has_record } = self.plan_txn(now, id, producer);
+        let TxnPlan { request, fence_op, appends_record } = self.plan_txn(now, id, producer);
         let ops = fence_op.into_iter().chain(self.large_ops());
-        let mut transaction = ops.fold(request.transaction(), Transaction::then);
+        let mut transaction = ops.fold(request.to_transaction(), Transaction::then);
         // The first sequence number belongs to the transaction itself.
         let (name, sequence) = (session_name(producer), next.plus(1));
-        let record = has_record.then(|| record_content::record(&name, sequence));
-        if let Some(record) = &record {
-            transaction = transaction.append(record).expect("a small record fits");
+        let append_attempt_id = appends_record.then(|| record_content::record(&name, sequence));
+        if let Some(append_attempt_id) = &append_attempt_id {
+            transaction = transaction.append(append_attempt_id).expect("a small record fits");
         }
-        if !has_record && chance(&mut self.random, IDEMPOTENCY_KEY_PER_MILLE) {
-            let deadline = self.deadline(now, TIMEOUT_US);
-            let call = self.core.transact_once(self.time(now), transaction, deadline);
-            self.kv_workload.wrote_after_faults = self.stopping;
+        if !appends_record && chance_per_mille(&mut self.random, IDEMPOTENCY_KEY_PER_MILLE) {
+            let deadline = self.random_deadline(now, TIMEOUT_US);
+            let call = self.core.transact_once(self.local_time(now), transaction, deadline);
+            self.kv_workload.wrote_after_faults = self.has_fault_phase_ended;
             recorder.record(&HistoryEvent::Keys(KvHistoryEvent::Request { id, request: request.clone() }))?;
-            self.kv_workload.calls.insert(call, PendingRequest { id, request, record: None });
+            self.kv_workload
+                .pending_calls
+                .insert(call, PendingRequest { id, request, append_attempt_id: None });
             return Ok(());
         }
         if !self.transact_in_session(now, transaction) {
             return Ok(());
         }
-        self.kv_workload.wrote_after_faults = self.stopping;
+        self.kv_workload.wrote_after_faults = self.has_fault_phase_ended;
         recorder.record(&HistoryEvent::Keys(KvHistoryEvent::Request { id, request: request.clone() }))?;
-        let record = record.map(|record| {
-            let (attempt, digest) = (recorder.next_id(), record_content::digest(&name, sequence, &record));
+        let append_attempt_id = append_attempt_id.map(|append_attempt_id| {
+            let (attempt, digest) =
+                (recorder.next_id(), record_content::digest(&name, sequence, &append_attempt_id));
             let first = sequence.0;
             let invoked =
                 HistoryEvent::Invoked { id: attempt, producer: name, epoch: 1, first, count: 1, digest };
             recorder.record(&invoked).map(|()| attempt)
         });
-        let record = record.transpose()?;
-        self.kv_workload.in_flight.insert((key, next), PendingRequest { id, request, record });
+        let append_attempt_id = append_attempt_id.transpose()?;
+        self.kv_workload
+            .in_flight_txns
+            .insert((key, next), PendingRequest { id, request, append_attempt_id });
         Ok(())
     }
 
     /// Sends a transaction with the next sequence numbers of the session. Returns `false` if the session has ended.
     pub(super) fn transact_in_session(&mut self, now: MonotonicTime, transaction: Transaction) -> bool {
         let SessionState::Open { key, id, next } = self.kv_workload.session else { return false };
-        let (sequence_count, deadline) = (transaction.sequence_count(), self.deadline(now, TIMEOUT_US));
-        let Ok(first) = self.core.transact(self.time(now), key, transaction, deadline) else {
+        let (sequence_count, deadline) =
+            (transaction.sequence_count(), self.random_deadline(now, TIMEOUT_US));
+        let Ok(first) = self.core.transact(self.local_time(now), key, transaction, deadline) else {
             self.reopen_kv_session(now);
             return false;
         };
@@ -333,13 +351,13 @@ impl SimClient {
         let lease = std::mem::take(&mut self.kv_workload.lock_state).lease_session();
         lease.into_iter().for_each(|lease| self.core.close_producer(lease));
         self.kv_workload.session = SessionState::Closed;
-        self.kv_workload.tokens.drain(..).for_each(|token| self.core.remove_token(token));
-        self.kv_workload.in_flight.clear();
+        self.kv_workload.fencing_tokens.drain(..).for_each(|token| self.core.remove_token(token));
+        self.kv_workload.in_flight_txns.clear();
         self.kv_workload.wrote_after_faults = false;
-        self.kv_workload.next_request_at = now + within(&mut self.random, REOPEN_DELAY_US);
+        self.kv_workload.next_request_at = now + random_in_range(&mut self.random, REOPEN_DELAY_US);
     }
 
-    fn lose_session(&mut self, now: MonotonicTime, producer: LocalProducerId) {
+    fn handle_session_lost(&mut self, now: MonotonicTime, producer: LocalProducerId) {
         if self.kv_workload.is_current_session(producer) {
             self.reopen_kv_session(now);
         }
@@ -353,7 +371,7 @@ impl SimClient {
         recorder: &mut HistoryRecorder,
     ) -> Result<Option<ClientCoreEvent>, InvariantViolation> {
         match event {
-            ClientCoreEvent::Opened { producer, state } if self.kv_workload.owns(producer) => {
+            ClientCoreEvent::Opened { producer, state } if self.kv_workload.owns_session(producer) => {
                 if self.kv_workload.is_current_session(producer) {
                     self.kv_workload.session =
                         SessionState::Open { key: producer, id: state.id, next: state.next };
@@ -361,33 +379,36 @@ impl SimClient {
                     self.kv_workload.lock_state = LockState::Leased(producer, state.id);
                 }
             }
-            ClientCoreEvent::OpenFailed { producer, .. } if self.kv_workload.owns(producer) => {
+            ClientCoreEvent::OpenFailed { producer, .. } if self.kv_workload.owns_session(producer) => {
                 if self.kv_workload.lock_state.lease_session() == Some(producer) {
                     self.kv_workload.lock_state = LockState::NoLease;
                 }
-                self.lose_session(now, producer);
+                self.handle_session_lost(now, producer);
             }
             ClientCoreEvent::WriteFinished { producer, first, outcome, .. }
-                if self.kv_workload.owns(producer) =>
+                if self.kv_workload.owns_session(producer) =>
             {
                 self.on_txn_outcome(now, (producer, first), outcome, recorder)?;
             }
             ClientCoreEvent::CallSucceeded { call, response: Response::Range(response) } => {
-                if let Some(pending) = self.kv_workload.calls.remove(&call) {
+                if let Some(pending) = self.kv_workload.pending_calls.remove(&call) {
                     self.on_range_response(&pending, &response, recorder)?;
                 }
             }
             ClientCoreEvent::CallSucceeded { call, response: Response::Txn(transacted) } => {
-                if let Some(pending) = self.kv_workload.calls.remove(&call) {
+                if let Some(pending) = self.kv_workload.pending_calls.remove(&call) {
                     self.on_txn_response(&pending, &transacted, recorder)?;
                 }
             }
-            ClientCoreEvent::CallFailed { call, .. } if self.kv_workload.calls.contains_key(&call) => {
-                if let Some(PendingRequest { id, .. }) = self.kv_workload.calls.remove(&call) {
+            ClientCoreEvent::CallFailed { call, .. }
+                if self.kv_workload.pending_calls.contains_key(&call) =>
+            {
+                if let Some(PendingRequest { id, .. }) = self.kv_workload.pending_calls.remove(&call) {
                     recorder.record(&HistoryEvent::Keys(KvHistoryEvent::Rejected { id }))?;
                 }
             }
-            ClientCoreEvent::CallUnknown { call, .. } if self.kv_workload.calls.remove(&call).is_some() => {}
+            ClientCoreEvent::CallUnknown { call, .. }
+                if self.kv_workload.pending_calls.remove(&call).is_some() => {}
             ClientCoreEvent::Changes { subscription, changes } => {
                 if let Some((_, watcher)) = self.kv_workload.watch.filter(|(watch, _)| *watch == subscription)
                 {
@@ -406,16 +427,18 @@ impl SimClient {
         outcome: BatchOutcome,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
-        match (outcome, self.kv_workload.in_flight.remove(&(producer, first))) {
+        match (outcome, self.kv_workload.in_flight_txns.remove(&(producer, first))) {
             (BatchOutcome::TxnCommitted(transacted), Some(pending)) => {
                 self.on_txn_response(&pending, &transacted, recorder)?;
             }
-            (BatchOutcome::Failed(_), Some(PendingRequest { id, record, .. })) => {
+            (BatchOutcome::Failed(_), Some(PendingRequest { id, append_attempt_id, .. })) => {
                 recorder.record(&HistoryEvent::Keys(KvHistoryEvent::Rejected { id }))?;
-                record_not_appended(record, recorder)?;
-                self.lose_session(now, producer);
+                record_not_appended(append_attempt_id, recorder)?;
+                self.handle_session_lost(now, producer);
             }
-            (BatchOutcome::Failed(_) | BatchOutcome::Unknown { .. }, _) => self.lose_session(now, producer),
+            (BatchOutcome::Failed(_) | BatchOutcome::Unknown { .. }, _) => {
+                self.handle_session_lost(now, producer);
+            }
             // The transaction is committed, but the brokers have evicted its cached response.
             (BatchOutcome::AlreadyCommitted, _) | (BatchOutcome::TxnCommitted(_), None) => {}
             (BatchOutcome::Written(_), _) => unreachable!("the key-value workload sends no batches"),
@@ -425,7 +448,7 @@ impl SimClient {
 
     fn on_txn_response(
         &mut self,
-        PendingRequest { id, request, record }: &PendingRequest,
+        PendingRequest { id, request, append_attempt_id }: &PendingRequest,
         transacted: &TransactionResult,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
@@ -433,15 +456,15 @@ impl SimClient {
         for result in &transacted.results {
             if let OpResult::Fenced { token } = result {
                 let scope = FenceScope::Prefix(
-                    if request.is_lock() { FENCED_KEY } else { SOMETIMES_FENCED_KEY }.into(),
+                    if request.acquires_lock() { FENCED_KEY } else { SOMETIMES_FENCED_KEY }.into(),
                 );
                 self.core.add_token(*token, vec![scope]).expect("only tokens without scopes are limited");
-                self.kv_workload.tokens.push(*token);
+                self.kv_workload.fencing_tokens.push(*token);
             }
         }
         if let LockState::Leased(key, lease) = self.kv_workload.lock_state
             && done
-            && request.is_lock()
+            && request.acquires_lock()
             && request.lease == Some(lease.0)
         {
             self.kv_workload.lock_state = LockState::Locked(key, lease);
@@ -455,12 +478,12 @@ impl SimClient {
         }
         self.kv_workload.observe_revision(revision);
         recorder.record(&HistoryEvent::Keys(KvHistoryEvent::from_txn_response(*id, transacted)))?;
-        match (transacted.offset, record) {
+        match (transacted.offset, append_attempt_id) {
             (Some(offset), Some(id)) => {
                 let ranges = vec![OffsetRange { offset: offset.0, count: 1 }];
                 recorder.record(&HistoryEvent::Written { id: *id, ranges, duplicate: transacted.duplicate })
             }
-            _ => record_not_appended(*record, recorder),
+            _ => record_not_appended(*append_attempt_id, recorder),
         }
     }
 
@@ -490,10 +513,10 @@ impl SimClient {
         for KeyChange { current: now, .. } in changes.items {
             let (key, value) = to_key_value_pair(&now);
             self.kv_workload.observe_value(&key, value.as_deref());
-            recorder.record(&HistoryEvent::Keys(KvHistoryEvent::changed(watcher, &now)))?;
+            recorder.record(&HistoryEvent::Keys(KvHistoryEvent::from_watched_change(watcher, &now)))?;
         }
         let Some(Revision(revision)) = changes.until else { return Ok(()) };
-        self.kv_workload.watch_progress = revision;
+        self.kv_workload.watched_revision = revision;
         self.kv_workload.observe_revision(revision);
         recorder.record(&HistoryEvent::Keys(KvHistoryEvent::WatchProgress { watcher, revision }))
     }

@@ -9,7 +9,7 @@ use sequor_client::core::TargetBroker;
 use sequor_protocol::{KeyRange, Op, RangeQuery, RangeRequest, Revision};
 
 use super::{
-    super::random::{chance, within},
+    super::random::{chance_per_mille, random_in_range},
     SimClient, TIMEOUT_US,
 };
 
@@ -30,14 +30,15 @@ impl SimClient {
         if !self.wants_large_request() {
             return Vec::new();
         }
-        match within(&mut self.random, (0, 9)) {
+        match random_in_range(&mut self.random, (0, 9)) {
             0..=5 => {
-                let first = within(&mut self.random, (0, KEYS));
-                let keys = (first..first + within(&mut self.random, PUTS)).map(|number| number % KEYS);
+                let first = random_in_range(&mut self.random, (0, KEYS));
+                let keys =
+                    (first..first + random_in_range(&mut self.random, PUTS)).map(|number| number % KEYS);
                 keys.map(|number| Op::put(format!("{PREFIX}{number:04}"), "x")).collect()
             }
             6 | 7 => {
-                let bytes = within(&mut self.random, VALUE_BYTES);
+                let bytes = random_in_range(&mut self.random, VALUE_BYTES);
                 vec![Op::put(format!("{PREFIX}large"), vec![b'x'; bytes as usize])]
             }
             8 => vec![Op::delete(KeyRange::prefix(format!("{PREFIX}1")))],
@@ -50,13 +51,13 @@ impl SimClient {
         if !self.wants_large_request() {
             return;
         }
-        let at =
-            chance(&mut self.random, 500).then(|| self.kv_workload.random_recent_revision(&mut self.random));
+        let at = chance_per_mille(&mut self.random, 500)
+            .then(|| self.kv_workload.random_recent_revision(&mut self.random));
         let query = RangeQuery { at: at.map(Revision), ..RangeQuery::new(KeyRange::prefix(PREFIX)) };
-        let query = if chance(&mut self.random, 300) { query.with_count() } else { query };
-        let deadline = self.deadline(now, TIMEOUT_US);
+        let query = if chance_per_mille(&mut self.random, 300) { query.with_count() } else { query };
+        let deadline = self.random_deadline(now, TIMEOUT_US);
         self.core.call_to(
-            self.time(now),
+            self.local_time(now),
             TargetBroker::Leader,
             RangeRequest { query, history: false },
             deadline,
@@ -64,6 +65,8 @@ impl SimClient {
     }
 
     fn wants_large_request(&mut self) -> bool {
-        self.sends_large_requests && !self.stopping && chance(&mut self.random, LARGE_PER_MILLE)
+        self.sends_large_requests
+            && !self.has_fault_phase_ended
+            && chance_per_mille(&mut self.random, LARGE_PER_MILLE)
     }
 }

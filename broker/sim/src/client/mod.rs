@@ -48,7 +48,7 @@ use self::{kv_workload::KvWorkload, size_limit_workload::LimitProbe, topic_workl
 use super::{
     brokers::{clock::SimClock, machine::CLUSTER},
     checks::{invariants::InvariantViolation, topic_checker::TopicChecker},
-    random::{chance, within},
+    random::{chance_per_mille, random_in_range},
 };
 use crate::consistency_check::{HistoryEvent, RecordDigest};
 
@@ -101,39 +101,39 @@ pub(super) struct SimClient {
     pub(super) connections: BTreeMap<BrokerId, u64>,
     writer: WriterState,
     /// All records of the producer before this sequence number are known to be written.
-    confirmed: Sequence,
+    confirmed_end_sequence: Sequence,
     has_short_timeout: bool,
     /// Whether the client is an anonymous producer, which writes in sessions.
-    anonymous: bool,
+    is_anonymous: bool,
     is_idle: bool,
     /// Whether the client also sends expensive requests.
     pub(super) sends_large_requests: bool,
     /// Present if the client also sends requests at the limits.
     limit_probe: Option<LimitProbe>,
     /// The producers that the client is retiring.
-    retiring: BTreeMap<CallId, String>,
+    retiring_producers: BTreeMap<CallId, String>,
     /// The batches that are in flight.
     in_flight_batches: InFlightBatches,
     queries: PendingQueries,
     kv_workload: KvWorkload,
     topic_workload: TopicWorkload,
     /// The brokers that the client is configured with at startup.
-    pub(super) brokers: Vec<u64>,
+    pub(super) bootstrap_brokers: Vec<u64>,
     subscription: LocalSubscriptionId,
     /// The reader ID, which is unique in the run because the checker follows each subscription separately.
-    pub(super) reader: u64,
-    names: BTreeMap<ProducerId, String>,
+    pub(super) reader_id: u64,
+    producer_names: BTreeMap<ProducerId, String>,
     pub(super) frozen_until: MonotonicTime,
     pub(super) wake_at: Option<MonotonicTime>,
     /// Whether another client has taken over the producer. This client then stops once it is fenced.
     has_successor: bool,
     /// Whether the fault phase has ended. The client then completes its pending requests, writes one more batch, and
     /// stops.
-    stopping: bool,
+    has_fault_phase_ended: bool,
     /// The last batch that the client started after the faults ended.
-    started_after_faults: Option<(LocalProducerId, Sequence)>,
+    last_batch_after_faults: Option<(LocalProducerId, Sequence)>,
     /// Whether a batch that was started after the faults ended has been written.
-    written_after_faults: bool,
+    has_written_after_faults: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -163,11 +163,11 @@ impl SimClient {
         let client = |number| {
             let name = format!("writer-{number}");
             let mut client = Self::new(brokers, name, 1 + number as u64, random.next_u64());
-            client.anonymous = number == 0 && chance(random, 500);
+            client.is_anonymous = number == 0 && chance_per_mille(random, 500);
             client
         };
         let mut clients: Vec<_> = (0..PRODUCERS).map(client).collect();
-        if chance(random, SHARED_PRODUCER_PER_MILLE) {
+        if chance_per_mille(random, SHARED_PRODUCER_PER_MILLE) {
             IDENTICAL_RECORDS_PREFIX.clone_into(&mut clients[PRODUCERS - 1].name);
             clients.push(Self::new(
                 brokers,
@@ -180,7 +180,7 @@ impl SimClient {
     }
 
     /// Makes a new client with a named producer import large records without pause.
-    pub(super) fn start_import(&mut self) {
+    pub(super) fn start_bulk_import(&mut self) {
         BULK_RECORDS_PREFIX.clone_into(&mut self.name);
         self.has_short_timeout = false;
     }
@@ -192,19 +192,19 @@ impl SimClient {
 
     /// Creates a client that takes over the producer of `client`.
     pub(super) fn successor_of(client: &Self, reader: u64, seed: u64) -> Self {
-        let Self { anonymous, sends_large_requests, .. } = *client;
+        let Self { is_anonymous, sends_large_requests, .. } = *client;
         Self {
-            anonymous,
+            is_anonymous,
             sends_large_requests,
-            ..Self::new(&client.brokers, client.name.clone(), reader, seed)
+            ..Self::new(&client.bootstrap_brokers, client.name.clone(), reader, seed)
         }
     }
 
     fn new(brokers: &[u64], name: String, reader: u64, seed: u64) -> Self {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
-        let clock = SimClock::draw(&mut random);
+        let clock = SimClock::with_random_drift(&mut random);
         let (session, subscription) =
-            start_core(brokers, &mut random, clock.read(MonotonicTime(0)), Offset(0));
+            start_core(brokers, &mut random, clock.local_time(MonotonicTime(0)), Offset(0));
         Self {
             name,
             clock,
@@ -212,27 +212,27 @@ impl SimClient {
             generation: 0,
             connections: BTreeMap::new(),
             writer: WriterState::Closed { reopen_at: MonotonicTime(0) },
-            confirmed: Sequence(0),
-            has_short_timeout: chance(&mut random, 300),
-            anonymous: false,
+            confirmed_end_sequence: Sequence(0),
+            has_short_timeout: chance_per_mille(&mut random, 300),
+            is_anonymous: false,
             is_idle: false,
             sends_large_requests: false,
             limit_probe: None,
-            retiring: BTreeMap::new(),
+            retiring_producers: BTreeMap::new(),
             in_flight_batches: InFlightBatches::default(),
             queries: PendingQueries::default(),
             kv_workload: KvWorkload::default(),
             topic_workload: TopicWorkload::default(),
-            brokers: brokers.to_vec(),
+            bootstrap_brokers: brokers.to_vec(),
             subscription,
-            reader: reader << 32,
-            names: BTreeMap::new(),
+            reader_id: reader << 32,
+            producer_names: BTreeMap::new(),
             frozen_until: MonotonicTime(0),
             wake_at: None,
             has_successor: false,
-            stopping: false,
-            started_after_faults: None,
-            written_after_faults: false,
+            has_fault_phase_ended: false,
+            last_batch_after_faults: None,
+            has_written_after_faults: false,
             random,
         }
     }
@@ -244,25 +244,26 @@ impl SimClient {
         now: MonotonicTime,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
-        let position = self.core.position(self.subscription).unwrap_or_default();
-        let back = if chance(&mut self.random, RANDOM_REWIND_PER_MILLE) { position.0 } else { REREAD_MAX };
-        let from = Offset(within(&mut self.random, (position.0.saturating_sub(back), position.0)));
+        let position = self.core.subscription_position(self.subscription).unwrap_or_default();
+        let back =
+            if chance_per_mille(&mut self.random, RANDOM_REWIND_PER_MILLE) { position.0 } else { REREAD_MAX };
+        let from = Offset(random_in_range(&mut self.random, (position.0.saturating_sub(back), position.0)));
         (self.core, self.subscription) =
-            start_core(&self.brokers, &mut self.random, self.clock.read(now), from);
-        self.retiring.clear();
+            start_core(&self.bootstrap_brokers, &mut self.random, self.clock.local_time(now), from);
+        self.retiring_producers.clear();
         self.in_flight_batches.clear();
         self.queries.clear();
         self.kv_workload.reset(now);
         self.topic_workload = TopicWorkload::default();
         self.limit_probe.iter_mut().for_each(LimitProbe::clear_calls);
         self.generation += 1;
-        self.reader += 1;
+        self.reader_id += 1;
         self.connections.clear();
-        self.names.clear();
+        self.producer_names.clear();
         if !matches!(self.writer, WriterState::Retired) {
             self.writer = WriterState::Closed { reopen_at: now };
         }
-        recorder.record(&HistoryEvent::Subscribed { reader: self.reader, from: from.0 })
+        recorder.record(&HistoryEvent::Subscribed { reader: self.reader_id, from: from.0 })
     }
 
     /// Freezes the client for a while, as with SIGSTOP, and marks that it has a successor. Returns `false` if it is
@@ -289,7 +290,7 @@ impl SimClient {
 
     /// Notifies the client that the faults are over.
     pub(super) fn end_faults(&mut self, now: MonotonicTime) {
-        self.stopping = true;
+        self.has_fault_phase_ended = true;
         self.frozen_until = MonotonicTime(0);
         if let WriterState::Open { next_batch_at: until, .. } | WriterState::Closed { reopen_at: until } =
             &mut self.writer
@@ -310,14 +311,14 @@ impl SimClient {
     }
 
     /// Returns the time on the client's clock.
-    pub(super) fn time(&self, now: MonotonicTime) -> MonotonicInstant {
-        MonotonicInstant(self.clock.read(now).0)
+    pub(super) fn local_time(&self, now: MonotonicTime) -> MonotonicInstant {
+        MonotonicInstant(self.clock.local_time(now).0)
     }
 
     /// Returns a random deadline after `now`, on the client's clock.
-    fn deadline(&mut self, now: MonotonicTime, wait_us: (u64, u64)) -> MonotonicInstant {
-        let until = now + within(&mut self.random, wait_us);
-        self.time(until)
+    fn random_deadline(&mut self, now: MonotonicTime, wait_us: (u64, u64)) -> MonotonicInstant {
+        let until = now + random_in_range(&mut self.random, wait_us);
+        self.local_time(until)
     }
 
     /// Returns when the client library must be woken.
@@ -330,24 +331,24 @@ impl SimClient {
     /// all records of the topic or producer that it reads.
     pub(super) fn is_done(&self, end: Offset, newest: Revision, topics: &TopicChecker) -> bool {
         let written = match self.writer {
-            WriterState::Open { in_flight, .. } => in_flight == 0 && self.written_after_faults,
+            WriterState::Open { in_flight, .. } => in_flight == 0 && self.has_written_after_faults,
             WriterState::Retired => true,
             WriterState::Closed { .. } | WriterState::Opening { .. } => false,
         };
         written
-            && self.core.position(self.subscription) == Some(end)
+            && self.core.subscription_position(self.subscription) == Some(end)
             && self.kv_workload.is_done(newest)
             && self.topic_workload.is_done(topics)
     }
 
     /// Returns whether a batch that the client started after the faults ended has been written.
-    pub(super) fn has_written(&self) -> bool {
-        self.written_after_faults
+    pub(super) fn has_written_after_faults(&self) -> bool {
+        self.has_written_after_faults
     }
 
     /// Describes the client's state for a failure report.
     pub(super) fn describe_state(&self) -> String {
-        let position = self.core.position(self.subscription);
+        let position = self.core.subscription_position(self.subscription);
         let Self { name, writer, kv_workload, topic_workload, .. } = self;
         let known: Vec<u64> = self.core.brokers().map(|broker| broker.id.0).collect();
         format!(
@@ -357,28 +358,28 @@ impl SimClient {
     }
 
     /// Performs all actions that are due. Returns the time of the next action.
-    pub(super) fn act(
+    pub(super) fn run_due_actions(
         &mut self,
         now: MonotonicTime,
         recorder: &mut HistoryRecorder,
     ) -> Result<MonotonicTime, InvariantViolation> {
         let next = self.run_kv_workload(now, recorder)?.min(self.run_topic_workload(now, recorder)?);
-        Ok(next.min(self.write(now, recorder)?).min(self.send_at_limits(now)))
+        Ok(next.min(self.run_writer(now, recorder)?).min(self.send_requests_at_limits(now)))
     }
 
-    fn write(
+    fn run_writer(
         &mut self,
         now: MonotonicTime,
         recorder: &mut HistoryRecorder,
     ) -> Result<MonotonicTime, InvariantViolation> {
         match self.writer {
             WriterState::Closed { reopen_at: until } if until <= now => {
-                self.open(now, recorder)?;
+                self.open_producer(now, recorder)?;
                 Ok(NEVER)
             }
             WriterState::Open { next_batch_at: until, .. } if until <= now => {
-                self.maybe_query(now, recorder)?;
-                self.append(now, recorder)
+                self.maybe_send_query(now, recorder)?;
+                self.append_batch(now, recorder)
             }
             WriterState::Closed { reopen_at: until } | WriterState::Open { next_batch_at: until, .. } => {
                 Ok(until)
@@ -387,33 +388,41 @@ impl SimClient {
         }
     }
 
-    fn open(&mut self, now: MonotonicTime, recorder: &mut HistoryRecorder) -> Result<(), InvariantViolation> {
-        let deadline = self.deadline(now, TIMEOUT_US);
-        if self.anonymous {
-            let ttl = Duration::from_micros(within(&mut self.random, TTL_US));
-            let acks = if chance(&mut self.random, 300) { Acks::Leader } else { Acks::Quorum };
+    fn open_producer(
+        &mut self,
+        now: MonotonicTime,
+        recorder: &mut HistoryRecorder,
+    ) -> Result<(), InvariantViolation> {
+        let deadline = self.random_deadline(now, TIMEOUT_US);
+        if self.is_anonymous {
+            let ttl = Duration::from_micros(random_in_range(&mut self.random, TTL_US));
+            let acks = if chance_per_mille(&mut self.random, 300) { Acks::Leader } else { Acks::Quorum };
             let options =
                 ProducerOptions { acks, in_flight_batches: IN_FLIGHT_BATCHES, ..ProducerOptions::default() };
-            let key = self.core.open_session(self.time(now), ttl, options, deadline);
+            let key = self.core.open_session(self.local_time(now), ttl, options, deadline);
             self.writer = WriterState::Opening { key, from: None, query_id: None };
             return Ok(());
         }
-        let sequence_mode =
-            if chance(&mut self.random, 500) { SequenceMode::Internal } else { SequenceMode::External };
-        let confirmed = self.confirmed.0;
+        let sequence_mode = if chance_per_mille(&mut self.random, 500) {
+            SequenceMode::Internal
+        } else {
+            SequenceMode::External
+        };
+        let confirmed = self.confirmed_end_sequence.0;
         let again = (confirmed.saturating_sub(RESENT_MAX), confirmed);
-        let from = chance(&mut self.random, 400).then(|| Sequence(within(&mut self.random, again)));
-        let acks = if chance(&mut self.random, 300) { Acks::Leader } else { Acks::Quorum };
+        let from = chance_per_mille(&mut self.random, 400)
+            .then(|| Sequence(random_in_range(&mut self.random, again)));
+        let acks = if chance_per_mille(&mut self.random, 300) { Acks::Leader } else { Acks::Quorum };
         let in_flight_batches =
             if self.imports_bulk_data() { IMPORT_IN_FLIGHT_BATCHES } else { IN_FLIGHT_BATCHES };
-        let options = ProducerOptions { from, sequence_mode, acks, in_flight_batches };
-        let key = self.core.open_producer(self.time(now), &self.name, options, deadline);
+        let options = ProducerOptions { first_sequence: from, sequence_mode, acks, in_flight_batches };
+        let key = self.core.open_producer(self.local_time(now), &self.name, options, deadline);
         let id = recorder.next_id();
         self.writer = WriterState::Opening { key, from, query_id: Some(id) };
         recorder.record(&HistoryEvent::SequenceQuery { id, producer: self.name.clone() })
     }
 
-    fn append(
+    fn append_batch(
         &mut self,
         now: MonotonicTime,
         recorder: &mut HistoryRecorder,
@@ -427,16 +436,18 @@ impl SimClient {
         };
         // Send nothing for now. An event wakes the client when fewer records are in flight, or when its producer has
         // closed.
-        if in_flight > in_flight_max || self.stopping && (self.written_after_faults || in_flight > 0) {
+        if in_flight > in_flight_max
+            || self.has_fault_phase_ended && (self.has_written_after_faults || in_flight > 0)
+        {
             return Ok(NEVER);
         }
-        let codec = if !is_import && chance(&mut self.random, 250) {
+        let codec = if !is_import && chance_per_mille(&mut self.random, 250) {
             CompressionCodec::Lz4
         } else {
             CompressionCodec::None
         };
         let (mut builder, mut digest) = (BatchBuilder::new().with_codec(codec), RecordDigest::default());
-        let records = if is_import { IMPORT_BATCH_RECORDS } else { draw_batch_size(&mut self.random) };
+        let records = if is_import { IMPORT_BATCH_RECORDS } else { random_batch_size(&mut self.random) };
         for sequence in (next.0..).map(Sequence).take(records) {
             let record = record_content::record(&self.name, sequence);
             if !builder.is_empty() && builder.topic() != record.topic.as_ref() {
@@ -445,16 +456,17 @@ impl SimClient {
             builder.push(&record).expect("a dozen small records fit a batch");
             digest = digest + record_content::digest(&self.name, sequence, &record);
         }
-        let count = u32::try_from(builder.count()).expect("a dozen records");
-        let timeout = if self.has_short_timeout && !self.stopping { SHORT_TIMEOUT_US } else { TIMEOUT_US };
-        let deadline = self.deadline(now, timeout);
-        let until = now + self.draw_pause();
-        match self.core.append(self.time(now), key, builder, deadline) {
+        let count = u32::try_from(builder.record_count()).expect("a dozen records");
+        let timeout =
+            if self.has_short_timeout && !self.has_fault_phase_ended { SHORT_TIMEOUT_US } else { TIMEOUT_US };
+        let deadline = self.random_deadline(now, timeout);
+        let until = now + self.random_pause_us();
+        match self.core.append(self.local_time(now), key, builder, deadline) {
             Ok(first) => {
                 assert_eq!(first, next, "the library assigns sequence numbers without gaps");
                 let (attempt, producer) = (recorder.next_id(), self.name.clone());
                 self.in_flight_batches.insert(key, first, attempt, count);
-                self.started_after_faults = self.stopping.then_some((key, first));
+                self.last_batch_after_faults = self.has_fault_phase_ended.then_some((key, first));
                 recorder.record(&HistoryEvent::Invoked {
                     id: attempt,
                     producer,
@@ -468,85 +480,86 @@ impl SimClient {
                 Ok(until)
             }
             Err(_) => {
-                self.reopen(now);
+                self.reopen_producer(now);
                 Ok(now)
             }
         }
     }
 
     /// Returns a random pause before the next batch. The client alternates between busy and idle periods.
-    fn draw_pause(&mut self) -> u64 {
+    fn random_pause_us(&mut self) -> u64 {
         let turns = if self.is_idle { TURNS_BUSY_PER_MILLE } else { TURNS_IDLE_PER_MILLE };
-        self.is_idle ^= chance(&mut self.random, turns);
-        let is_idle = self.is_idle && !self.stopping && !self.imports_bulk_data();
-        within(&mut self.random, if is_idle { IDLE_PAUSE_US } else { BUSY_PAUSE_US })
+        self.is_idle ^= chance_per_mille(&mut self.random, turns);
+        let is_idle = self.is_idle && !self.has_fault_phase_ended && !self.imports_bulk_data();
+        random_in_range(&mut self.random, if is_idle { IDLE_PAUSE_US } else { BUSY_PAUSE_US })
     }
 
     /// Occasionally queries the end offset, or the outcome of a sequence number.
-    fn maybe_query(
+    fn maybe_send_query(
         &mut self,
         now: MonotonicTime,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
-        if !self.queries.has_capacity() || !chance(&mut self.random, QUERIES_PER_MILLE) {
+        if !self.queries.has_capacity() || !chance_per_mille(&mut self.random, QUERIES_PER_MILLE) {
             return Ok(());
         }
-        let deadline = self.deadline(now, TIMEOUT_US);
+        let deadline = self.random_deadline(now, TIMEOUT_US);
         let WriterState::Open { id, epoch, next, .. } = self.writer else { return Ok(()) };
-        let target = if chance(&mut self.random, 500) {
+        let target = if chance_per_mille(&mut self.random, 500) {
             TargetBroker::Leader
         } else {
             TargetBroker::Any { stale: false }
         };
-        if chance(&mut self.random, 500) {
-            let call = self.core.call_to(self.time(now), target, GetEndRequest::now(), deadline);
+        if chance_per_mille(&mut self.random, 500) {
+            let call = self.core.call_to(self.local_time(now), target, GetEndRequest::now(), deadline);
             self.queries.record_end_query(call, recorder)
         } else {
-            let sequence = Sequence(within(&mut self.random, (0, next.0 + 3)));
+            let sequence = Sequence(random_in_range(&mut self.random, (0, next.0 + 3)));
             let resolve = ResolveRequest { producer: id, epoch, sequence, abort: false };
-            let call = self.core.call_to(self.time(now), target, resolve, deadline);
+            let call = self.core.call_to(self.local_time(now), target, resolve, deadline);
             self.queries.record_sequence_query(call, &self.name, sequence, recorder)
         }
     }
 
     /// Closes the producer, and reopens it after a pause.
-    fn reopen(&mut self, now: MonotonicTime) {
+    fn reopen_producer(&mut self, now: MonotonicTime) {
         if let WriterState::Open { key, .. } | WriterState::Opening { key, .. } = self.writer {
             self.core.close_producer(key);
         }
-        self.writer = WriterState::Closed { reopen_at: now + within(&mut self.random, REOPEN_DELAY_US) };
+        self.writer =
+            WriterState::Closed { reopen_at: now + random_in_range(&mut self.random, REOPEN_DELAY_US) };
     }
 
     /// Continues with a new producer name, because the old one is retired.
-    fn rename(&mut self, now: MonotonicTime) {
-        if !self.anonymous {
+    fn switch_producer_name(&mut self, now: MonotonicTime) {
+        if !self.is_anonymous {
             self.name.push('+');
         }
-        self.confirmed = Sequence(0);
-        self.reopen(now);
+        self.confirmed_end_sequence = Sequence(0);
+        self.reopen_producer(now);
     }
 
     /// Retires the client's producer, or ends its session.
-    pub(super) fn retire(&mut self, now: MonotonicTime) {
+    pub(super) fn retire_producer(&mut self, now: MonotonicTime) {
         if let WriterState::Open { id, epoch, .. } = self.writer {
-            let deadline = self.deadline(now, TIMEOUT_US);
-            let call = match self.anonymous {
-                true => self.core.call(self.time(now), RevokeRequest { session: id }, deadline),
+            let deadline = self.random_deadline(now, TIMEOUT_US);
+            let call = match self.is_anonymous {
+                true => self.core.call(self.local_time(now), RevokeRequest { session: id }, deadline),
                 false => {
                     let retire = RetireRequest { producer: id, epoch, delete: false };
-                    self.core.call(self.time(now), retire, deadline)
+                    self.core.call(self.local_time(now), retire, deadline)
                 }
             };
-            self.retiring.insert(call, self.name.clone());
+            self.retiring_producers.insert(call, self.name.clone());
         }
     }
 }
 
 pub(super) const NEVER: MonotonicTime = MonotonicTime(u64::MAX);
 
-fn draw_batch_size(random: &mut ChaCha8Rng) -> usize {
-    let max = if chance(random, 50) { BATCH_RECORDS.1 * 20 } else { BATCH_RECORDS.1 };
-    usize::try_from(within(random, (BATCH_RECORDS.0, max))).expect("a small number")
+fn random_batch_size(random: &mut ChaCha8Rng) -> usize {
+    let max = if chance_per_mille(random, 50) { BATCH_RECORDS.1 * 20 } else { BATCH_RECORDS.1 };
+    usize::try_from(random_in_range(random, (BATCH_RECORDS.0, max))).expect("a small number")
 }
 
 fn start_core(

@@ -14,14 +14,14 @@ const QUERIES_MAX: usize = 4;
 /// The queries in flight, each with its id in the history.
 #[derive(Debug, Default)]
 pub(crate) struct PendingQueries {
-    end_offsets: BTreeMap<CallId, u64>,
-    sequences: BTreeMap<CallId, (u64, String, Sequence)>,
+    end_offset_queries: BTreeMap<CallId, u64>,
+    sequence_queries: BTreeMap<CallId, (u64, String, Sequence)>,
 }
 
 impl PendingQueries {
     /// Returns whether the client may send another query.
     pub(crate) fn has_capacity(&self) -> bool {
-        self.end_offsets.len() + self.sequences.len() < QUERIES_MAX
+        self.end_offset_queries.len() + self.sequence_queries.len() < QUERIES_MAX
     }
 
     /// Records a query for the end offset of the log.
@@ -31,7 +31,7 @@ impl PendingQueries {
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
         let id = recorder.next_id();
-        self.end_offsets.insert(call, id);
+        self.end_offset_queries.insert(call, id);
         recorder.record(&HistoryEvent::EndQuery { id })
     }
 
@@ -44,7 +44,7 @@ impl PendingQueries {
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
         let (id, producer) = (recorder.next_id(), producer.to_owned());
-        self.sequences.insert(call, (id, producer.clone(), sequence));
+        self.sequence_queries.insert(call, (id, producer.clone(), sequence));
         recorder.record(&HistoryEvent::SequenceQuery { id, producer })
     }
 
@@ -56,13 +56,13 @@ impl PendingQueries {
     ) -> Result<(), InvariantViolation> {
         match event {
             ClientCoreEvent::CallSucceeded { call, response: Response::GetEnd(end) } => {
-                match self.end_offsets.remove(call) {
+                match self.end_offset_queries.remove(call) {
                     Some(id) => recorder.record(&HistoryEvent::EndResponse { id, end: end.end.0 }),
                     None => Ok(()),
                 }
             }
             ClientCoreEvent::CallSucceeded { call, response: Response::Resolve(resolved) } => {
-                let Some((id, producer, Sequence(sequence))) = self.sequences.remove(call) else {
+                let Some((id, producer, Sequence(sequence))) = self.sequence_queries.remove(call) else {
                     return Ok(());
                 };
                 recorder.record(&match resolved {
@@ -75,8 +75,8 @@ impl PendingQueries {
                 })
             }
             ClientCoreEvent::CallUnknown { call, .. } | ClientCoreEvent::CallFailed { call, .. } => {
-                self.end_offsets.remove(call);
-                self.sequences.remove(call);
+                self.end_offset_queries.remove(call);
+                self.sequence_queries.remove(call);
                 Ok(())
             }
             _ => Ok(()),

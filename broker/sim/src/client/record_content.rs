@@ -31,8 +31,9 @@ const TOPIC_RUN_RECORDS: u64 = 32;
 /// some have a header.
 pub(crate) fn record(producer: &str, sequence: Sequence) -> Record {
     let topic = topic(producer, sequence).map(Into::into);
-    let sequence = variant(producer, sequence);
-    let value = || (format!("{producer}/{sequence}/") + &".".repeat(padding(producer, sequence))).into();
+    let sequence = content_seed(producer, sequence);
+    let value =
+        || (format!("{producer}/{sequence}/") + &".".repeat(padding_bytes(producer, sequence))).into();
     Record {
         timestamp: timestamp(sequence),
         key: has_key(sequence).then(|| Bytes::copy_from_slice(&key(sequence))),
@@ -52,7 +53,7 @@ fn topic(producer: &str, Sequence(sequence): Sequence) -> Option<&'static str> {
 
 /// Returns the number from which a record's content is derived: its sequence number, or a constant if the producer
 /// writes identical records.
-fn variant(producer: &str, sequence: Sequence) -> Sequence {
+fn content_seed(producer: &str, sequence: Sequence) -> Sequence {
     if producer.starts_with(IDENTICAL_RECORDS_PREFIX) { Sequence(0) } else { sequence }
 }
 
@@ -82,7 +83,7 @@ fn header() -> Header {
 }
 
 /// Returns the length of the padding. It varies, so that the sizes of batches and blocks vary too.
-fn padding(producer: &str, sequence: Sequence) -> usize {
+fn padding_bytes(producer: &str, sequence: Sequence) -> usize {
     let bulk = if producer.starts_with(BULK_RECORDS_PREFIX) { BULK_PADDING_BYTES } else { 0 };
     bulk + usize::try_from((sequence.0.wrapping_mul(2_654_435_761) >> 7) % 90).expect("below 90")
 }
@@ -98,7 +99,7 @@ pub(crate) fn digest(producer: &str, sequence: Sequence, record: &Record) -> Rec
 ///
 /// # Errors
 /// Fails if a record differs from what its producer sent.
-pub(crate) fn summarize(
+pub(crate) fn summarize_batch(
     producer: &str,
     base: Offset,
     batch: &Batch,
@@ -130,7 +131,7 @@ pub(crate) fn summarize(
 /// Returns whether this is the record that [`record`] generates, except for its topic, which the digest covers. Does
 /// not build that record, because this check runs more often than any other.
 fn is_expected_record(record: &Record, producer: &str, sequence: Sequence) -> bool {
-    let sequence = variant(producer, sequence);
+    let sequence = content_seed(producer, sequence);
     let (key, headers) = (key(sequence), usize::from(has_header(sequence)));
     record.timestamp == timestamp(sequence)
         && record.key.as_deref() == has_key(sequence).then_some(&key[..])
@@ -147,7 +148,8 @@ fn is_expected_value(value: &[u8], producer: &str, sequence: Sequence) -> bool {
         let (number, dots) = (&value[..digits], &value[digits + 1..]);
         let is_plain = number == b"0" || number.first().is_some_and(|digit| (b'1'..=b'9').contains(digit));
         let number: u64 = std::str::from_utf8(number).ok()?.parse().ok()?;
-        let is_padded = dots.len() == padding(producer, sequence) && dots.iter().all(|dot| *dot == b'.');
+        let is_padded =
+            dots.len() == padding_bytes(producer, sequence) && dots.iter().all(|dot| *dot == b'.');
         Some(is_plain && number == sequence.0 && is_padded)
     };
     matches().unwrap_or(false)

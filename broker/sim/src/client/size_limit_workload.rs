@@ -10,7 +10,7 @@ use sequor_broker::core::time::MonotonicTime;
 use sequor_client::core::{CallId, ClientCoreEvent};
 use sequor_protocol::{IdempotencyKey, RequestId, RequestMetadata, frame};
 
-use super::{super::random::within, NEVER, SimClient, TIMEOUT_US};
+use super::{super::random::random_in_range, NEVER, SimClient, TIMEOUT_US};
 use crate::boundary_values::{GeneratedRequest, RandomChoices, RequestGenerator};
 
 /// Pause between two bursts, in microseconds. One large request costs as much to simulate as a second of other traffic.
@@ -25,7 +25,7 @@ const DRAW_BYTES: usize = 96;
 pub(super) struct LimitProbe {
     generator: RequestGenerator,
     /// The calls that are still in flight.
-    calls: BTreeSet<CallId>,
+    pending_calls: BTreeSet<CallId>,
     next_burst_at: MonotonicTime,
 }
 
@@ -33,12 +33,12 @@ impl LimitProbe {
     /// Handles the outcome of one of the probe's calls. Returns `false` for all other events.
     pub(super) fn handle_event(&mut self, event: &ClientCoreEvent) -> bool {
         match event {
-            ClientCoreEvent::CallSucceeded { call, response } if self.calls.remove(call) => {
-                self.generator.observe(response);
+            ClientCoreEvent::CallSucceeded { call, response } if self.pending_calls.remove(call) => {
+                self.generator.record_response(response);
                 true
             }
             ClientCoreEvent::CallFailed { call, .. } | ClientCoreEvent::CallUnknown { call, .. } => {
-                self.calls.remove(call)
+                self.pending_calls.remove(call)
             }
             _ => false,
         }
@@ -46,31 +46,35 @@ impl LimitProbe {
 
     /// Drops the pending calls, because a restarted client reuses call ids.
     pub(super) fn clear_calls(&mut self) {
-        self.calls.clear();
+        self.pending_calls.clear();
     }
 }
 
 impl SimClient {
     /// Enables requests at the size limits for this client.
-    pub(in super::super) fn probe_limits(&mut self) {
+    pub(in super::super) fn enable_limit_probe(&mut self) {
         self.limit_probe = Some(LimitProbe {
             generator: RequestGenerator::new(BURST_MAX),
-            calls: BTreeSet::new(),
+            pending_calls: BTreeSet::new(),
             next_burst_at: MonotonicTime(0),
         });
     }
 
     /// Sends the next burst if it is due. Returns the time of the following burst.
-    pub(super) fn send_at_limits(&mut self, now: MonotonicTime) -> MonotonicTime {
-        let Some(mut probe) = self.limit_probe.take_if(|_| !self.stopping) else { return NEVER };
+    pub(super) fn send_requests_at_limits(&mut self, now: MonotonicTime) -> MonotonicTime {
+        let Some(mut probe) = self.limit_probe.take_if(|_| !self.has_fault_phase_ended) else { return NEVER };
         if probe.next_burst_at <= now {
-            probe.next_burst_at = now + within(&mut self.random, PAUSE_US);
+            probe.next_burst_at = now + random_in_range(&mut self.random, PAUSE_US);
             let mut bytes = [0; DRAW_BYTES];
             self.random.fill_bytes(&mut bytes);
-            for input in probe.generator.draw(&mut RandomChoices::new(&bytes)).into_iter().filter(is_sendable)
+            for input in probe
+                .generator
+                .generate_burst(&mut RandomChoices::new(&bytes))
+                .into_iter()
+                .filter(is_sendable)
             {
-                let (time, deadline) = (self.time(now), self.deadline(now, TIMEOUT_US));
-                probe.calls.insert(match input {
+                let (time, deadline) = (self.local_time(now), self.random_deadline(now, TIMEOUT_US));
+                probe.pending_calls.insert(match input {
                     GeneratedRequest::Transaction(transaction) => {
                         self.core.transact_once(time, transaction, deadline)
                     }

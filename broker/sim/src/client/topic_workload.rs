@@ -20,11 +20,11 @@ use sequor_protocol::{
 use super::{NEVER, SimClient, TIMEOUT_US, history_recorder::HistoryRecorder, record_content};
 use crate::{
     checks::{
-        invariants::{InvariantViolation, violated},
+        invariants::{InvariantViolation, violation_error},
         topic_checker::{IndexedReader, IndexedSource, TopicChecker},
     },
     consistency_check::{HistoryEvent, OffsetRange, session_name},
-    random::{chance, pick, within},
+    random::{chance_per_mille, pick, random_in_range},
 };
 
 /// The topics, each with the retention that it has most of the time.
@@ -56,11 +56,11 @@ pub(super) struct TopicWorkload {
     /// All subscriptions of the workload. Events for abandoned ones may still arrive.
     subscriptions: BTreeSet<LocalSubscriptionId>,
     /// The transactions without an outcome. Each record has an attempt ID in the history, and a topic.
-    in_flight: BTreeMap<(LocalProducerId, Sequence), Vec<(u64, &'static str)>>,
+    in_flight_txns: BTreeMap<(LocalProducerId, Sequence), Vec<(u64, &'static str)>>,
     /// The searches in flight, each with its topic and the point to find.
-    searches: BTreeMap<CallId, (TopicInfo, OffsetSpec)>,
+    pending_offset_searches: BTreeMap<CallId, (TopicInfo, OffsetSpec)>,
     /// The topics, as the client has last listed them.
-    listed: Vec<TopicInfo>,
+    listed_topics: Vec<TopicInfo>,
     next_action_at: MonotonicTime,
 }
 
@@ -70,8 +70,8 @@ impl TopicWorkload {
         self.reader.as_ref().is_none_or(|(_, reader)| checker.is_caught_up(reader))
     }
 
-    fn info(&self, name: &str) -> Option<&TopicInfo> {
-        self.listed.iter().find(|info| info.name == name)
+    fn topic_info(&self, name: &str) -> Option<&TopicInfo> {
+        self.listed_topics.iter().find(|info| info.name == name)
     }
 }
 
@@ -82,40 +82,43 @@ impl SimClient {
         now: MonotonicTime,
         recorder: &mut HistoryRecorder,
     ) -> Result<MonotonicTime, InvariantViolation> {
-        if self.stopping {
+        if self.has_fault_phase_ended {
             return Ok(NEVER);
         }
         if self.topic_workload.next_action_at <= now {
-            self.topic_workload.next_action_at = now + within(&mut self.random, PAUSE_US);
-            let draw = within(&mut self.random, (0, 999));
+            self.topic_workload.next_action_at = now + random_in_range(&mut self.random, PAUSE_US);
+            let draw = random_in_range(&mut self.random, (0, 999));
             if draw < NEW_READERS_PER_MILLE {
-                let reader = self.draw_reader();
+                let reader = self.random_reader();
                 self.replace_reader(now, reader);
             } else if draw < NEW_READERS_PER_MILLE + TRANSACTIONS_PER_MILLE {
                 self.transact_on_topics(now, recorder)?;
             } else {
-                let deadline = self.deadline(now, TIMEOUT_US);
+                let deadline = self.random_deadline(now, TIMEOUT_US);
                 let list = ListTopicsRequest { from: String::new(), limit: TOPICS.len() as u32 };
-                self.core.call(self.time(now), list, deadline);
+                self.core.call(self.local_time(now), list, deadline);
             }
         }
         Ok(self.topic_workload.next_action_at)
     }
 
     /// Returns a reader of a random topic or producer. Half of the readers start at the oldest record.
-    fn draw_reader(&mut self) -> IndexedReader {
-        let (source, end) = if !self.anonymous && chance(&mut self.random, PRODUCER_READERS_PER_MILLE) {
-            (IndexedSource::Producer(self.name.clone()), self.core.position(self.subscription))
+    fn random_reader(&mut self) -> IndexedReader {
+        let (source, end) = if !self.is_anonymous
+            && chance_per_mille(&mut self.random, PRODUCER_READERS_PER_MILLE)
+        {
+            (IndexedSource::Producer(self.name.clone()), self.core.subscription_position(self.subscription))
         } else {
             let (name, _) = *pick(&mut self.random, &TOPICS);
-            (IndexedSource::Topic(name, None), self.topic_workload.info(name).map(|info| info.end))
+            (IndexedSource::Topic(name, None), self.topic_workload.topic_info(name).map(|info| info.end))
         };
-        let last = end.filter(|_| chance(&mut self.random, 500)).unwrap_or_default();
-        IndexedReader { source, next: Offset(within(&mut self.random, (0, last.0))) }
+        let last = end.filter(|_| chance_per_mille(&mut self.random, 500)).unwrap_or_default();
+        IndexedReader { source, next_offset: Offset(random_in_range(&mut self.random, (0, last.0))) }
     }
 
     fn replace_reader(&mut self, now: MonotonicTime, reader: IndexedReader) {
-        let subscription = self.core.subscribe_filtered(self.time(now), reader.next, reader.source.filter());
+        let subscription =
+            self.core.subscribe_filtered(self.local_time(now), reader.next_offset, reader.source.filter());
         self.topic_workload.subscriptions.insert(subscription);
         if let Some((previous, _)) = self.topic_workload.reader.replace((subscription, reader)) {
             self.core.unsubscribe(previous);
@@ -129,15 +132,16 @@ impl SimClient {
         now: MonotonicTime,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
-        let Some((key, producer, first)) = self.kv_workload.open_session() else { return Ok(()) };
+        let Some((key, producer, first)) = self.kv_workload.current_session() else { return Ok(()) };
         let (compared, _) = *pick(&mut self.random, &TOPICS);
         let operators = [CompareOp::Equal, CompareOp::NotEqual, CompareOp::Less, CompareOp::Greater];
         let operator = *pick(&mut self.random, &operators);
-        let end = self.topic_workload.info(compared).map(|info| info.end).unwrap_or_default();
+        let end = self.topic_workload.topic_info(compared).map(|info| info.end).unwrap_or_default();
         let mut transaction = Transaction::new().when(Compare::TopicEnd(compared.into(), operator, end));
         let (name, mut attempts, mut events) = (session_name(producer), Vec::new(), Vec::new());
         // The first sequence number belongs to the transaction itself.
-        for sequence in (1..=within(&mut self.random, TRANSACTION_RECORDS)).map(|at| first.plus(at)) {
+        for sequence in (1..=random_in_range(&mut self.random, TRANSACTION_RECORDS)).map(|at| first.plus(at))
+        {
             let (id, (topic, _)) = (recorder.next_id(), *pick(&mut self.random, &TOPICS));
             let record = record_content::record(&name, sequence).with_topic(topic);
             transaction = transaction.append(&record).expect("a few small records fit");
@@ -156,7 +160,7 @@ impl SimClient {
             return Ok(());
         }
         recorder.topics.record_compare((producer, first), (compared, operator, end));
-        self.topic_workload.in_flight.insert((key, first), attempts);
+        self.topic_workload.in_flight_txns.insert((key, first), attempts);
         events.iter().try_for_each(|event| recorder.record(event))
     }
 
@@ -164,33 +168,40 @@ impl SimClient {
     fn change_topics(&mut self, now: MonotonicTime) {
         let chosen = pick(&mut self.random, &TOPICS).0;
         for (name, usual) in TOPICS {
-            let change = match self.topic_workload.info(name) {
-                None => chance(&mut self.random, 500).then_some(TopicChange::Create(usual)),
+            let change = match self.topic_workload.topic_info(name) {
+                None => chance_per_mille(&mut self.random, 500).then_some(TopicChange::Create(usual)),
                 Some(info) if info.retention != usual => Some(TopicChange::SetRetention(info.id, usual)),
-                Some(info) if name == chosen => draw_change(&mut self.random, info),
+                Some(info) if name == chosen => random_topic_change(&mut self.random, info),
                 Some(_) => None,
             };
             if let Some(change) = change {
-                let deadline = self.deadline(now, TIMEOUT_US);
-                self.core.call(self.time(now), ChangeTopicRequest { name: name.into(), change }, deadline);
+                let deadline = self.random_deadline(now, TIMEOUT_US);
+                self.core.call(
+                    self.local_time(now),
+                    ChangeTopicRequest { name: name.into(), change },
+                    deadline,
+                );
             }
         }
     }
 
     /// Asks any broker for the offset of a random topic at a past time, or at a log offset.
     fn search_topic(&mut self, now: MonotonicTime) {
-        let Some(info) = self.topic_workload.info(pick(&mut self.random, &TOPICS).0).cloned() else { return };
-        let read = self.core.position(self.subscription).unwrap_or_default();
-        let at = match info.last_write_ms.filter(|_| chance(&mut self.random, 500)) {
-            Some(last) => {
-                OffsetSpec::Time(last.saturating_sub(within(&mut self.random, (0, SEARCH_BACK_MS_MAX))))
-            }
-            None => OffsetSpec::Offset(Offset(within(&mut self.random, (0, read.0)))),
+        let Some(info) = self.topic_workload.topic_info(pick(&mut self.random, &TOPICS).0).cloned() else {
+            return;
+        };
+        let read = self.core.subscription_position(self.subscription).unwrap_or_default();
+        let at = match info.last_write_ms.filter(|_| chance_per_mille(&mut self.random, 500)) {
+            Some(last) => OffsetSpec::Time(
+                last.saturating_sub(random_in_range(&mut self.random, (0, SEARCH_BACK_MS_MAX))),
+            ),
+            None => OffsetSpec::Offset(Offset(random_in_range(&mut self.random, (0, read.0)))),
         };
         let (request, deadline) =
-            (GetEndRequest { at, topic: Some(info.name.clone()) }, self.deadline(now, TIMEOUT_US));
-        let call = self.core.call_to(self.time(now), TargetBroker::Any { stale: false }, request, deadline);
-        self.topic_workload.searches.insert(call, (info, at));
+            (GetEndRequest { at, topic: Some(info.name.clone()) }, self.random_deadline(now, TIMEOUT_US));
+        let call =
+            self.core.call_to(self.local_time(now), TargetBroker::Any { stale: false }, request, deadline);
+        self.topic_workload.pending_offset_searches.insert(call, (info, at));
     }
 
     /// Handles an event of the topic workload. Returns the event if another part of the client needs it.
@@ -200,22 +211,28 @@ impl SimClient {
         event: ClientCoreEvent,
         recorder: &mut HistoryRecorder,
     ) -> Result<Option<ClientCoreEvent>, InvariantViolation> {
-        let TopicWorkload { reader, subscriptions, in_flight, searches, listed, .. } =
-            &mut self.topic_workload;
+        let TopicWorkload {
+            reader,
+            subscriptions,
+            in_flight_txns,
+            pending_offset_searches,
+            listed_topics,
+            ..
+        } = &mut self.topic_workload;
         match event {
             ClientCoreEvent::CallSucceeded { response: Response::ListTopics(page), .. } => {
-                *listed = page.topics;
-                if !self.stopping {
+                *listed_topics = page.topics;
+                if !self.has_fault_phase_ended {
                     self.change_topics(now);
                     self.search_topic(now);
                 }
             }
             ClientCoreEvent::CallSucceeded { call, response: Response::GetEnd(found) }
-                if let Some((info, at)) = searches.remove(&call) =>
+                if let Some((info, at)) = pending_offset_searches.remove(&call) =>
             {
                 recorder.topics.check_search(&info, at, found)?;
             }
-            ClientCoreEvent::CallFailed { call, .. } if searches.remove(&call).is_some() => {}
+            ClientCoreEvent::CallFailed { call, .. } if pending_offset_searches.remove(&call).is_some() => {}
             ClientCoreEvent::Records { subscription, batches, next, .. }
                 if subscriptions.contains(&subscription) =>
             {
@@ -231,7 +248,7 @@ impl SimClient {
                 }
             }
             ClientCoreEvent::WriteFinished { producer, first, ref outcome, .. } => {
-                if let Some(attempts) = in_flight.remove(&(producer, first)) {
+                if let Some(attempts) = in_flight_txns.remove(&(producer, first)) {
                     record_txn_outcome(&attempts, outcome, recorder)?;
                 }
                 return Ok(Some(event));
@@ -243,11 +260,13 @@ impl SimClient {
 }
 
 /// Returns a random change to a topic, or none.
-fn draw_change(random: &mut ChaCha8Rng, info: &TopicInfo) -> Option<TopicChange> {
+fn random_topic_change(random: &mut ChaCha8Rng, info: &TopicInfo) -> Option<TopicChange> {
     let deletions = if info.name == OFTEN_DELETED_TOPIC { 70 } else { 3 };
-    match within(random, (0, 99)) {
+    match random_in_range(random, (0, 99)) {
         draw if draw < deletions => Some(TopicChange::Delete(info.id)),
-        70..80 => Some(TopicChange::Trim(info.id, Offset(within(random, (info.first.0, info.end.0))))),
+        70..80 => {
+            Some(TopicChange::Trim(info.id, Offset(random_in_range(random, (info.first.0, info.end.0)))))
+        }
         80..83 => Some(TopicChange::Trim(info.id, info.end)),
         83.. => Some(TopicChange::SetRetention(info.id, pick(random, &TOPICS).1)),
         _ => None,
@@ -260,23 +279,23 @@ fn next_reader(
     reason: &SubscriptionFailure,
     checker: &TopicChecker,
 ) -> Result<IndexedReader, InvariantViolation> {
-    let next = match reason {
+    let next_offset = match reason {
         SubscriptionFailure::Rejected(Rejection::OffsetOutOfRange { first, end, .. })
-            if !(first..=end).contains(&&ended.next) =>
+            if !(first..=end).contains(&&ended.next_offset) =>
         {
             *first
         }
         SubscriptionFailure::Rejected(Rejection::Topic {
             reason: TopicError::Deleted | TopicError::NotFound,
             ..
-        }) if checker.is_deleted(&ended) != Some(false) => Offset(0),
-        _ => return violated(format!("the subscription of {ended:?} ended: {reason}")),
+        }) if checker.is_topic_deleted(&ended) != Some(false) => Offset(0),
+        _ => return violation_error(format!("the subscription of {ended:?} ended: {reason}")),
     };
     let source = match ended.source {
         IndexedSource::Topic(name, _) => IndexedSource::Topic(name, None),
         producer @ IndexedSource::Producer(_) => producer,
     };
-    Ok(IndexedReader { source, next })
+    Ok(IndexedReader { source, next_offset })
 }
 
 /// Records the outcome of each record of a transaction, if it is known.

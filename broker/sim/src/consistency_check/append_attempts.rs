@@ -29,7 +29,7 @@ pub(super) enum AppendAttemptOutcome {
 pub(super) struct AppendAttempt {
     pub(super) epoch: u64,
     pub(super) first_sequence: u64,
-    pub(super) count: u32,
+    pub(super) record_count: u32,
     pub(super) outcome: AppendAttemptOutcome,
     /// The lowest offset that real-time order allows for this batch: the highest end offset that any client knew when
     /// the batch was first sent. 0 for a retry.
@@ -37,15 +37,15 @@ pub(super) struct AppendAttempt {
 }
 
 impl AppendAttempt {
-    pub(super) fn end(&self) -> u64 {
-        self.first_sequence.saturating_add(self.count.into())
+    pub(super) fn end_sequence(&self) -> u64 {
+        self.first_sequence.saturating_add(self.record_count.into())
     }
 }
 
-/// The sum of the digests of all records before a sequence number. Two sums are comparable if `series` is the same.
+/// The sum of the digests of all records before a sequence number. Two sums are comparable if `series_id` is the same.
 #[derive(Clone, Copy, Debug)]
 struct DigestPrefixSum {
-    series: u32,
+    series_id: u32,
     sum: RecordDigest,
 }
 
@@ -63,12 +63,12 @@ pub(super) enum ContentMatch {
 pub(super) struct ProducerAttempts {
     pub(super) name: String,
     attempts: Vec<AppendAttempt>,
-    boundaries: BTreeMap<u64, DigestPrefixSum>,
+    digest_prefix_sums: BTreeMap<u64, DigestPrefixSum>,
     series_count: u32,
     /// One past the highest sequence number that a client has sent.
-    sent_end: u64,
+    sent_end_sequence: u64,
     /// One past the highest sequence number that a client knows is used (written or aborted).
-    used_end: u64,
+    used_end_sequence: u64,
 }
 
 impl ProducerAttempts {
@@ -82,20 +82,20 @@ impl ProducerAttempts {
         &mut self,
         epoch: u64,
         first: u64,
-        count: u32,
+        record_count: u32,
         digest: RecordDigest,
         log_end: u64,
     ) -> bool {
-        let min_offset = if first >= self.sent_end { log_end } else { 0 };
+        let min_offset = if first >= self.sent_end_sequence { log_end } else { 0 };
         let attempt = AppendAttempt {
             epoch,
             first_sequence: first,
-            count,
+            record_count,
             outcome: AppendAttemptOutcome::Unknown,
             min_offset,
         };
-        self.sent_end = self.sent_end.max(attempt.end());
-        let same = self.add_boundaries(first, attempt.end(), digest);
+        self.sent_end_sequence = self.sent_end_sequence.max(attempt.end_sequence());
+        let same = self.add_digest_prefix_sums(first, attempt.end_sequence(), digest);
         self.attempts.push(attempt);
         same
     }
@@ -104,36 +104,37 @@ impl ProducerAttempts {
     /// one part would be empty.
     pub(super) fn split(&mut self, index: usize, count: u32) -> Option<usize> {
         let attempt = &mut self.attempts[index];
-        if count == 0 || count >= attempt.count {
+        if count == 0 || count >= attempt.record_count {
             return None;
         }
-        let (first, rest) = (attempt.first_sequence + u64::from(count), attempt.count - count);
-        let rest = AppendAttempt { first_sequence: first, count: rest, ..attempt.clone() };
-        attempt.count = count;
+        let (first, rest) = (attempt.first_sequence + u64::from(count), attempt.record_count - count);
+        let rest = AppendAttempt { first_sequence: first, record_count: rest, ..attempt.clone() };
+        attempt.record_count = count;
         self.attempts.push(rest);
         Some(self.attempts.len() - 1)
     }
 
     /// Records that a client knows that all sequence numbers below `next` are used (written or aborted).
-    pub(super) fn mark_used(&mut self, next: u64) {
-        self.used_end = self.used_end.max(next);
+    pub(super) fn mark_used_up_to(&mut self, next: u64) {
+        self.used_end_sequence = self.used_end_sequence.max(next);
     }
 
-    fn add_boundaries(&mut self, first: u64, end: u64, digest: RecordDigest) -> bool {
+    fn add_digest_prefix_sums(&mut self, first: u64, end: u64, digest: RecordDigest) -> bool {
         let series_count = &mut self.series_count;
-        let from = *self.boundaries.entry(first).or_insert_with(|| {
+        let from = *self.digest_prefix_sums.entry(first).or_insert_with(|| {
             *series_count += 1;
-            DigestPrefixSum { series: *series_count, sum: RecordDigest::default() }
+            DigestPrefixSum { series_id: *series_count, sum: RecordDigest::default() }
         });
         let sum = from.sum + digest;
-        let to = *self.boundaries.entry(end).or_insert(DigestPrefixSum { series: from.series, sum });
-        to.series != from.series || to.sum == sum
+        let to =
+            *self.digest_prefix_sums.entry(end).or_insert(DigestPrefixSum { series_id: from.series_id, sum });
+        to.series_id != from.series_id || to.sum == sum
     }
 
     /// Compares a batch with the content that was sent with its sequence numbers.
-    pub(super) fn compare(&self, first: u64, end: u64, digest: RecordDigest) -> ContentMatch {
-        match (self.boundaries.get(&first), self.boundaries.get(&end)) {
-            (Some(from), Some(to)) if from.series == to.series => {
+    pub(super) fn compare_content(&self, first: u64, end: u64, digest: RecordDigest) -> ContentMatch {
+        match (self.digest_prefix_sums.get(&first), self.digest_prefix_sums.get(&end)) {
+            (Some(from), Some(to)) if from.series_id == to.series_id => {
                 if to.sum - from.sum == digest {
                     ContentMatch::Same
                 } else {
@@ -145,12 +146,13 @@ impl ProducerAttempts {
     }
 
     /// Returns the number of distinct sequence numbers that were acknowledged with their offsets.
-    pub(super) fn acknowledged(&self) -> u64 {
+    pub(super) fn acknowledged_record_count(&self) -> u64 {
         let written = self
             .attempts
             .iter()
             .filter(|attempt| matches!(attempt.outcome, AppendAttemptOutcome::Written(_)));
-        let mut ranges: Vec<_> = written.map(|attempt| (attempt.first_sequence, attempt.end())).collect();
+        let mut ranges: Vec<_> =
+            written.map(|attempt| (attempt.first_sequence, attempt.end_sequence())).collect();
         ranges.sort_unstable();
         let (mut count, mut counted) = (0, 0);
         for (first, end) in ranges {
@@ -161,8 +163,8 @@ impl ProducerAttempts {
     }
 
     /// Returns one past the highest sequence number that a client knows is used (written or aborted).
-    pub(super) fn used_end(&self) -> u64 {
-        self.used_end
+    pub(super) fn used_end_sequence(&self) -> u64 {
+        self.used_end_sequence
     }
 
     /// Returns the number of attempts, which is also the index of the next one.
@@ -176,7 +178,7 @@ impl ProducerAttempts {
     }
 
     /// Returns all attempts.
-    pub(super) fn all(&self) -> &[AppendAttempt] {
+    pub(super) fn as_slice(&self) -> &[AppendAttempt] {
         &self.attempts
     }
 
@@ -185,7 +187,7 @@ impl ProducerAttempts {
     pub(super) fn sort(&mut self) -> Option<u64> {
         self.attempts.sort_by_key(|attempt| (attempt.epoch, attempt.first_sequence));
         let twice = |pair: &&[AppendAttempt]| {
-            pair[0].epoch == pair[1].epoch && pair[0].end() > pair[1].first_sequence
+            pair[0].epoch == pair[1].epoch && pair[0].end_sequence() > pair[1].first_sequence
         };
         self.attempts.windows(2).find(twice).map(|pair| pair[0].epoch)
     }
@@ -197,7 +199,9 @@ impl ProducerAttempts {
         first: u64,
         end: u64,
     ) -> impl Iterator<Item = &AppendAttempt> {
-        let from = self.attempts.partition_point(|attempt| (attempt.epoch, attempt.end()) <= (epoch, first));
+        let from = self
+            .attempts
+            .partition_point(|attempt| (attempt.epoch, attempt.end_sequence()) <= (epoch, first));
         self.attempts[from..]
             .iter()
             .take_while(move |attempt| attempt.epoch == epoch && attempt.first_sequence < end)

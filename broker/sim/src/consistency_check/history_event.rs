@@ -219,7 +219,7 @@ pub enum HistoryEvent {
 impl OffsetRange {
     /// Returns one past the last offset.
     #[must_use]
-    pub fn end(&self) -> u64 {
+    pub fn end_offset(&self) -> u64 {
         self.offset.saturating_add(self.count.into())
     }
 }
@@ -227,7 +227,7 @@ impl OffsetRange {
 impl BatchSummary {
     /// Returns one past the last sequence number.
     #[must_use]
-    pub fn end(&self) -> u64 {
+    pub fn end_sequence(&self) -> u64 {
         self.first.saturating_add(self.count.into())
     }
 }

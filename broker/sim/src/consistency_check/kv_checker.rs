@@ -25,7 +25,7 @@ enum RequestOutcome {
 /// The changes that a watcher received between two progress notifications.
 #[derive(Clone, Debug)]
 struct WatchInterval {
-    watcher: u64,
+    watcher_id: u64,
     /// The first revision of these changes. `None` if they start with a snapshot.
     start_revision: Option<u64>,
     changes: Vec<(u64, KeyValuePair)>,
@@ -38,19 +38,19 @@ pub(super) struct KvChecker {
     requests: BTreeMap<u64, (KvHistoryRequest, u64, RequestOutcome)>,
     /// The newest revision that any client has seen.
     max_seen_revision: u64,
-    log: Vec<(u64, Vec<KeyValuePair>)>,
+    logged_writes: Vec<(u64, Vec<KeyValuePair>)>,
     /// Maps each revision at which a session ended to that session's ID.
     ended_sessions: BTreeMap<u64, u64>,
     reference_broker: Option<u64>,
     /// For each broker other than the reference broker, the number of revisions of its log that were compared.
     compared_revisions: HashMap<u64, usize>,
-    open_intervals: BTreeMap<u64, WatchInterval>,
-    closed_intervals: Vec<WatchInterval>,
+    open_watch_intervals: BTreeMap<u64, WatchInterval>,
+    closed_watch_intervals: Vec<WatchInterval>,
 }
 
 impl KvChecker {
     /// Consumes the next event. Returns a violation if it contradicts earlier events.
-    pub(super) fn push(&mut self, event: &KvHistoryEvent) -> Option<KvViolation> {
+    pub(super) fn process_event(&mut self, event: &KvHistoryEvent) -> Option<KvViolation> {
         match event {
             KvHistoryEvent::Request { id, request } => {
                 let known = request.min_revision.unwrap_or(self.max_seen_revision);
@@ -71,12 +71,12 @@ impl KvChecker {
             KvHistoryEvent::Rejected { id } => self.record_outcome(*id, RequestOutcome::Rejected).and(None),
             KvHistoryEvent::WatchStarted { watcher, from } => {
                 let interval = WatchInterval {
-                    watcher: *watcher,
+                    watcher_id: *watcher,
                     start_revision: *from,
                     changes: Vec::new(),
                     end_revision: 0,
                 };
-                self.open_intervals.insert(*watcher, interval);
+                self.open_watch_intervals.insert(*watcher, interval);
                 None
             }
             KvHistoryEvent::WatchReset { watcher } => self.update_watcher(*watcher, |interval| {
@@ -90,13 +90,13 @@ impl KvChecker {
             KvHistoryEvent::WatchProgress { watcher, revision } => {
                 self.max_seen_revision = self.max_seen_revision.max(*revision);
                 let next = WatchInterval {
-                    watcher: *watcher,
+                    watcher_id: *watcher,
                     start_revision: Some(revision + 1),
                     changes: Vec::new(),
                     end_revision: 0,
                 };
-                let interval = self.open_intervals.insert(*watcher, next);
-                self.closed_intervals
+                let interval = self.open_watch_intervals.insert(*watcher, next);
+                self.closed_watch_intervals
                     .extend(interval.map(|open| WatchInterval { end_revision: *revision, ..open }));
                 None
             }
@@ -108,7 +108,7 @@ impl KvChecker {
     }
 
     fn update_watcher(&mut self, watcher: u64, then: impl FnOnce(&mut WatchInterval)) -> Option<KvViolation> {
-        match self.open_intervals.get_mut(&watcher) {
+        match self.open_watch_intervals.get_mut(&watcher) {
             Some(interval) => then(interval),
             None => {
                 return Some(KvViolation::Malformed(format!(
@@ -129,19 +129,21 @@ impl KvChecker {
 
     fn on_log_revision(&mut self, broker: u64, revision: u64, write: &[KeyValuePair]) -> Option<KvViolation> {
         if *self.reference_broker.get_or_insert(broker) == broker {
-            self.log.push((revision, write.to_vec()));
+            self.logged_writes.push((revision, write.to_vec()));
             return None;
         }
         let at = self.compared_revisions.entry(broker).or_default();
         *at += 1;
-        let is_same =
-            self.log.get(*at - 1).is_some_and(|(number, held)| *number == revision && held == write);
+        let is_same = self
+            .logged_writes
+            .get(*at - 1)
+            .is_some_and(|(number, held)| *number == revision && held == write);
         (!is_same).then_some(KvViolation::LogsDiffer { broker, revision })
     }
 
     /// Replays the log, and returns all violations.
     pub(super) fn finish(&self) -> Vec<KvViolation> {
-        let mut violations = lock_and_counter_checks::check(&self.log);
+        let mut violations = lock_and_counter_checks::check_locks_and_counters(&self.logged_writes);
         // For each revision, the responses at that revision whose requests wrote nothing.
         let mut responses: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for (id, (request, _, outcome)) in &self.requests {
@@ -154,7 +156,7 @@ impl KvChecker {
         let mut state = KvModel::default();
         let (mut revisions, mut last_token) = (BTreeMap::new(), 0);
         self.check_responses(&responses.remove(&1).unwrap_or_default(), &state, &mut violations);
-        for (revision, write) in &self.log {
+        for (revision, write) in &self.logged_writes {
             let revision = *revision;
             match self.ended_sessions.get(&revision) {
                 _ if write.is_empty() => {}
@@ -191,8 +193,9 @@ impl KvChecker {
         let beyond =
             responses.into_iter().flat_map(|(revision, ids)| ids.into_iter().map(move |id| (id, revision)));
         violations.extend(beyond.map(|(id, revision)| KvViolation::Lost { id, revision }));
-        violations
-            .extend(self.closed_intervals.iter().filter_map(|interval| self.check_watch_interval(interval)));
+        violations.extend(
+            self.closed_watch_intervals.iter().filter_map(|interval| self.check_watch_interval(interval)),
+        );
         violations
     }
 
@@ -216,7 +219,8 @@ impl KvChecker {
         if *revisions.entry(id).or_insert(revision) != revision {
             violations.push(KvViolation::Duplicated { id, revision });
         }
-        let is_atomic = state.compares_hold(&request.when) && state.changes(&request.write) == *write;
+        let is_atomic =
+            state.compares_hold(&request.when) && state.effective_writes(&request.write) == *write;
         if !is_atomic {
             violations.push(KvViolation::NotAtomic { id, revision });
         }
@@ -253,9 +257,9 @@ impl KvChecker {
 
     fn check_watch_interval(
         &self,
-        WatchInterval { watcher, start_revision: from, changes, end_revision: until }: &WatchInterval,
+        WatchInterval { watcher_id: watcher, start_revision: from, changes, end_revision: until }: &WatchInterval,
     ) -> Option<KvViolation> {
-        let up_to = self.log.iter().take_while(|(revision, _)| revision <= until);
+        let up_to = self.logged_writes.iter().take_while(|(revision, _)| revision <= until);
         let mut expected: Vec<(u64, KeyValuePair)> = match from {
             Some(from) => {
                 let due = up_to.filter(|(revision, _)| revision >= from);
@@ -312,7 +316,7 @@ impl KvModel {
     }
 
     /// Returns these writes, without the deletions of keys that do not exist.
-    fn changes(&self, write: &[KeyValuePair]) -> Vec<KeyValuePair> {
+    fn effective_writes(&self, write: &[KeyValuePair]) -> Vec<KeyValuePair> {
         write.iter().filter(|(key, value)| value.is_some() || self.0.contains_key(key)).cloned().collect()
     }
 
@@ -376,7 +380,7 @@ mod tests {
     /// Returns the label of each violation that the checker finds.
     fn violations(events: &[KvHistoryEvent]) -> Vec<String> {
         let mut checker = KvChecker::default();
-        let mut broken: Vec<_> = events.iter().filter_map(|event| checker.push(event)).collect();
+        let mut broken: Vec<_> = events.iter().filter_map(|event| checker.process_event(event)).collect();
         broken.extend(checker.finish());
         broken.iter().map(|broken| broken.to_string().split(':').next().unwrap().to_owned()).collect()
     }

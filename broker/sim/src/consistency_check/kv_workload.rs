@@ -20,7 +20,7 @@ const LONG_PADDING_BYTES: usize = 80;
 impl KvHistoryRequest {
     /// Generates a random transaction. Its compares, if any, expect the values in `seen`: the last value that the
     /// client saw for each key. `chance(n)` must return true with a probability of `n` per thousand.
-    pub fn draw(id: u64, seen: &BTreeMap<String, String>, mut chance: impl FnMut(u64) -> bool) -> Self {
+    pub fn random(id: u64, seen: &BTreeMap<String, String>, mut chance: impl FnMut(u64) -> bool) -> Self {
         let has_conditions = chance(600);
         let mut request = Self::default();
         for key in KEYS {
@@ -50,7 +50,7 @@ impl KvHistoryRequest {
 
     /// Converts the request to a transaction of the client library. The reads run whether or not the compares succeed.
     #[must_use]
-    pub fn transaction(&self) -> Transaction {
+    pub fn to_transaction(&self) -> Transaction {
         let mut transaction = Transaction::new();
         for (key, value) in &self.when {
             transaction = transaction.when(match value {
@@ -114,7 +114,7 @@ impl KvHistoryEvent {
 
     /// Returns the event for a change that a watcher has received.
     #[must_use]
-    pub fn changed(watcher: u64, now: &KeyValue) -> Self {
+    pub fn from_watched_change(watcher: u64, now: &KeyValue) -> Self {
         Self::WatchChange { watcher, revision: now.modified.0, pair: to_key_value_pair(now) }
     }
 }

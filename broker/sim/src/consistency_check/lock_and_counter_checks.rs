@@ -25,7 +25,7 @@ pub const IDS_KEY: &str = "k/ids";
 impl KvHistoryRequest {
     /// Returns a request that acquires the lock for this lease, if it is free.
     #[must_use]
-    pub fn lock(id: u64, lease: u64) -> Self {
+    pub fn acquire_lock(id: u64, lease: u64) -> Self {
         let (when, write) =
             (vec![(LOCK_KEY.into(), None)], vec![(LOCK_KEY.into(), Some(format!("{id}/{lease}")))]);
         Self { when, write, lease: Some(lease), ..Self::default() }
@@ -39,9 +39,9 @@ impl KvHistoryRequest {
 
     /// Returns a compare-and-set that advances `counter` by `by`, starting from its last known value in `seen`.
     #[must_use]
-    pub fn advance(id: u64, counter: &str, by: u64, seen: &BTreeMap<String, String>) -> Self {
+    pub fn advance_counter(id: u64, counter: &str, by: u64, seen: &BTreeMap<String, String>) -> Self {
         let before = seen.get(counter).cloned();
-        let from = before.as_deref().and_then(range).map_or(0, |(_, to)| to);
+        let from = before.as_deref().and_then(parse_counter_range).map_or(0, |(_, to)| to);
         let moved = format!("{id}/{from}..{}", from + by);
         Self {
             when: vec![(counter.into(), before)],
@@ -50,36 +50,37 @@ impl KvHistoryRequest {
         }
     }
 
-    /// Returns whether this request was created by [`KvHistoryRequest::lock`].
+    /// Returns whether this request was created by [`KvHistoryRequest::acquire_lock`].
     #[must_use]
-    pub fn is_lock(&self) -> bool {
+    pub fn acquires_lock(&self) -> bool {
         self.write.iter().any(|(key, _)| key == LOCK_KEY)
     }
 }
 
 /// Returns the part of a value after the ID of the request that wrote it.
-fn payload(value: &str) -> Option<&str> {
+fn strip_writer_id(value: &str) -> Option<&str> {
     value.split_once('/').map(|(_, payload)| payload)
 }
 
-fn range(value: &str) -> Option<(u64, u64)> {
-    let (from, to) = payload(value)?.split_once("..")?;
+fn parse_counter_range(value: &str) -> Option<(u64, u64)> {
+    let (from, to) = strip_writer_id(value)?.split_once("..")?;
     Some((from.parse().ok()?, to.parse().ok()?))
 }
 
 /// Checks the revisions of a log: only the lock holder may write the fenced key, and each update of a counter must
 /// start where the previous one ended.
-pub(super) fn check(log: &[(u64, Vec<KeyValuePair>)]) -> Vec<KvViolation> {
+pub(super) fn check_locks_and_counters(log: &[(u64, Vec<KeyValuePair>)]) -> Vec<KvViolation> {
     let (mut holder, mut counters, mut violations) = (None, BTreeMap::new(), Vec::new());
     for (revision, (key, value)) in log.iter().flat_map(|(at, write)| write.iter().map(|pair| (*at, pair))) {
         match (key.as_str(), value.as_deref()) {
-            (LOCK_KEY, value) => holder = value.and_then(payload),
-            (FENCED_KEY, Some(value)) if payload(value) != holder => {
-                let (by, holder) = (payload(value).unwrap_or_default().into(), holder.map(str::to_owned));
+            (LOCK_KEY, value) => holder = value.and_then(strip_writer_id),
+            (FENCED_KEY, Some(value)) if strip_writer_id(value) != holder => {
+                let (by, holder) =
+                    (strip_writer_id(value).unwrap_or_default().into(), holder.map(str::to_owned));
                 violations.push(KvViolation::WriteWithoutLock { revision, by, holder });
             }
             (GROUP_OFFSET_KEY | IDS_KEY, Some(value)) => {
-                let (from, to) = range(value).unwrap_or_default();
+                let (from, to) = parse_counter_range(value).unwrap_or_default();
                 let end = counters.insert(key, to).unwrap_or(0);
                 if from != end {
                     violations.push(KvViolation::BrokenChain { key: key.clone(), revision, from, end });
@@ -101,7 +102,7 @@ mod tests {
             ((*key).to_owned(), (!value.is_empty()).then(|| (*value).to_owned()))
         };
         let log: Vec<_> = (2..).zip(log).map(|(revision, written)| (revision, vec![pair(written)])).collect();
-        check(&log)
+        check_locks_and_counters(&log)
     }
 
     #[test]
@@ -120,7 +121,7 @@ mod tests {
 
     #[test]
     fn counter_updates_must_form_one_chain() {
-        let request = KvHistoryRequest::advance(
+        let request = KvHistoryRequest::advance_counter(
             9,
             IDS_KEY,
             5,

@@ -25,7 +25,7 @@ pub type EffectHistoryEvents = Flatten<array::IntoIter<Option<HistoryEvent>, 2>>
 #[derive(Debug)]
 pub struct LogEventConverter {
     broker: u64,
-    names: HashMap<ProducerId, String>,
+    producer_names: HashMap<ProducerId, String>,
     end: Offset,
 }
 
@@ -33,7 +33,7 @@ impl LogEventConverter {
     /// Creates a converter for the log of this broker.
     #[must_use]
     pub fn new(broker: u64) -> Self {
-        Self { broker, names: HashMap::new(), end: Offset(0) }
+        Self { broker, producer_names: HashMap::new(), end: Offset(0) }
     }
 
     /// Returns the events for an effect: none if histories do not record that kind of effect. `summarize` summarizes a
@@ -50,31 +50,31 @@ impl LogEventConverter {
         let mut revision_change = None;
         let event = match effect {
             EntryEffect::OpenProducer(LoggedOp { op, assignment: AssignedProducerEpoch { id, epoch } }) => {
-                self.names.insert(*id, op.name.clone());
+                self.producer_names.insert(*id, op.name.clone());
                 HistoryEvent::LogEpoch { broker, producer: op.name.clone(), epoch: epoch.0 }
             }
             EntryEffect::OpenSession(LoggedOp { assignment, .. }) => {
                 let producer = session_name(assignment.id);
-                self.names.insert(assignment.id, producer.clone());
+                self.producer_names.insert(assignment.id, producer.clone());
                 HistoryEvent::LogEpoch { broker, producer, epoch: 1 }
             }
             EntryEffect::Append(LoggedOp {
                 op: AppendOp { batch, .. },
                 assignment: BatchPosition { offset, .. },
             }) => {
-                self.end = offset.plus(batch.count().into());
+                self.end = offset.plus(batch.record_count().into());
                 HistoryEvent::LogBatch {
                     broker,
-                    batch: summarize(&self.name(batch.producer()), *offset, batch)?,
+                    batch: summarize(&self.producer_name(batch.producer()), *offset, batch)?,
                 }
             }
             EntryEffect::Resolve(LoggedOp { op: abort, assignment: FirstAbortedSequence { first } }) => {
-                let (producer, end) = (self.name(abort.producer), abort.sequence.plus(1));
+                let (producer, end) = (self.producer_name(abort.producer), abort.sequence.plus(1));
                 HistoryEvent::LogSkip { broker, producer, first: first.0, end: end.0 }
             }
             // A history records the revision of an internal write of the leader, but not its contents.
             EntryEffect::Commit(LoggedOp { op, .. }) if op.is_internal() => {
-                let revision = op.at.plus(1).0;
+                let revision = op.base_revision.plus(1).0;
                 HistoryEvent::Keys(KvHistoryEvent::LogRevision {
                     broker,
                     revision,
@@ -88,8 +88,9 @@ impl LogEventConverter {
             }
             EntryEffect::Commit(LoggedOp { op, .. }) => {
                 revision_change = effect.key_changes().map(|change| revision_event(broker, &change, None));
-                let (producer, end) = (self.name(op.producer), op.first.plus(op.count.into()));
-                HistoryEvent::LogSkip { broker, producer, first: op.first.0, end: end.0 }
+                let (producer, end) =
+                    (self.producer_name(op.producer), op.first_sequence.plus(op.sequence_count.into()));
+                HistoryEvent::LogSkip { broker, producer, first: op.first_sequence.0, end: end.0 }
             }
             EntryEffect::EndSession(end) => {
                 let keys = effect
@@ -108,8 +109,8 @@ impl LogEventConverter {
         HistoryEvent::LogEnd { broker: self.broker, end: self.end.0 }
     }
 
-    fn name(&self, id: ProducerId) -> String {
-        self.names.get(&id).cloned().unwrap_or_else(|| format!("#{id}"))
+    fn producer_name(&self, id: ProducerId) -> String {
+        self.producer_names.get(&id).cloned().unwrap_or_else(|| format!("#{id}"))
     }
 }
 
@@ -127,7 +128,7 @@ fn revision_event(broker: u64, change: &KeyChanges<'_>, ended: Option<u64>) -> H
             (text(key), None)
         }
     };
-    let write = change.written.iter().map(pair).collect();
+    let write = change.key_writes.iter().map(pair).collect();
     HistoryEvent::Keys(KvHistoryEvent::LogRevision {
         broker,
         revision: change.prev_revision.plus(1).0,

@@ -81,15 +81,15 @@ impl<'de> Deserialize<'de> for RecordDigest {
 mod tests {
     use super::*;
 
-    fn of(sequence: u64, value: &str) -> RecordDigest {
+    fn digest_of(sequence: u64, value: &str) -> RecordDigest {
         RecordDigest::of_record("p", sequence, None, Some(value.as_bytes()))
     }
 
     #[test]
     fn digest_is_independent_of_batching_but_depends_on_order() {
-        let whole: RecordDigest = [of(0, "a"), of(1, "b"), of(2, "c")].into_iter().sum();
-        assert_eq!(whole - of(0, "a"), of(1, "b") + of(2, "c"));
-        assert_ne!(whole, [of(0, "b"), of(1, "a"), of(2, "c")].into_iter().sum());
+        let whole: RecordDigest = [digest_of(0, "a"), digest_of(1, "b"), digest_of(2, "c")].into_iter().sum();
+        assert_eq!(whole - digest_of(0, "a"), digest_of(1, "b") + digest_of(2, "c"));
+        assert_ne!(whole, [digest_of(0, "b"), digest_of(1, "a"), digest_of(2, "c")].into_iter().sum());
     }
 
     #[test]

@@ -8,7 +8,7 @@ use super::{BatchSummary, RecordDigest};
 pub(super) struct IndexedBatch {
     pub(super) offset: u64,
     pub(super) producer: u32,
-    pub(super) count: u32,
+    pub(super) record_count: u32,
     pub(super) epoch: u64,
     pub(super) first_sequence: u64,
     pub(super) digest: RecordDigest,
@@ -17,15 +17,15 @@ pub(super) struct IndexedBatch {
 impl IndexedBatch {
     pub(super) fn new(producer: u32, batch: &BatchSummary) -> Self {
         let BatchSummary { offset, epoch, first, count, digest, .. } = *batch;
-        Self { offset, producer, count, epoch, first_sequence: first, digest }
+        Self { offset, producer, record_count: count, epoch, first_sequence: first, digest }
     }
 
-    pub(super) fn end(&self) -> u64 {
-        self.first_sequence.saturating_add(self.count.into())
+    pub(super) fn end_sequence(&self) -> u64 {
+        self.first_sequence.saturating_add(self.record_count.into())
     }
 
     pub(super) fn end_offset(&self) -> u64 {
-        self.offset.saturating_add(self.count.into())
+        self.offset.saturating_add(self.record_count.into())
     }
 }
 
@@ -33,11 +33,11 @@ impl IndexedBatch {
 #[derive(Debug, Default)]
 struct ProducerLog {
     /// The producer's batches, as indexes into [`ReferenceLog::batches`], in ascending order of sequence number.
-    batches: Vec<u32>,
+    batch_indexes: Vec<u32>,
     /// One past the highest used sequence number.
     next_sequence: u64,
     /// Each epoch of the producer, and the next sequence number at the time it was opened.
-    epochs: Vec<(u64, u64)>,
+    epoch_starts: Vec<(u64, u64)>,
 }
 
 /// A log entry that opens a producer epoch or skips sequence numbers, and contains no batch.
@@ -95,20 +95,20 @@ pub(super) struct ReferenceLog {
 
 impl ReferenceLog {
     /// Returns the end offset.
-    pub(super) fn end(&self) -> u64 {
+    pub(super) fn end_offset(&self) -> u64 {
         self.batches.last().map_or(0, IndexedBatch::end_offset)
     }
 
     /// Appends the next batch.
     pub(super) fn push(&mut self, batch: IndexedBatch) -> SequenceContinuity {
         let index = u32::try_from(self.batches.len()).expect("less than four billion batches");
-        let continuity = self.use_sequences(batch.producer, batch.first_sequence, batch.end());
+        let continuity = self.mark_sequences_used(batch.producer, batch.first_sequence, batch.end_sequence());
         let producer_log = self.producer_log(batch.producer);
         if !matches!(continuity, SequenceContinuity::Duplicated | SequenceContinuity::Reordered { .. }) {
-            producer_log.batches.push(index);
+            producer_log.batch_indexes.push(index);
         }
         let fenced =
-            producer_log.epochs.last().map(|(epoch, _)| *epoch).filter(|epoch| *epoch != batch.epoch);
+            producer_log.epoch_starts.last().map(|(epoch, _)| *epoch).filter(|epoch| *epoch != batch.epoch);
         self.batches.push(batch);
         match (continuity, fenced) {
             (SequenceContinuity::Valid, Some(by)) => SequenceContinuity::Fenced { current_epoch: by },
@@ -120,11 +120,11 @@ impl ReferenceLog {
     pub(super) fn push_marker(&mut self, producer: u32, kind: ProducerMarkerKind) -> SequenceContinuity {
         self.markers.push(ProducerMarker { batches_before: self.batches.len(), producer, kind });
         match kind {
-            ProducerMarkerKind::Skip { first, end } => self.use_sequences(producer, first, end),
+            ProducerMarkerKind::Skip { first, end } => self.mark_sequences_used(producer, first, end),
             ProducerMarkerKind::Epoch { epoch } => {
                 let producer_log = self.producer_log(producer);
-                let before = producer_log.epochs.last().map(|(before, _)| *before);
-                producer_log.epochs.push((epoch, producer_log.next_sequence));
+                let before = producer_log.epoch_starts.last().map(|(before, _)| *before);
+                producer_log.epoch_starts.push((epoch, producer_log.next_sequence));
                 match before.filter(|before| *before >= epoch) {
                     Some(before) => SequenceContinuity::Reused { previous_epoch: before },
                     None => SequenceContinuity::Valid,
@@ -133,7 +133,7 @@ impl ReferenceLog {
         }
     }
 
-    fn use_sequences(&mut self, producer: u32, first: u64, end: u64) -> SequenceContinuity {
+    fn mark_sequences_used(&mut self, producer: u32, first: u64, end: u64) -> SequenceContinuity {
         let is_present = self.offset_of(producer, first).is_some();
         let producer_log = self.producer_log(producer);
         let next = producer_log.next_sequence;
@@ -162,7 +162,7 @@ impl ReferenceLog {
     }
 
     /// Returns whether a sequence number is written or skipped, so that nothing else can be written with it.
-    pub(super) fn is_used(&self, producer: u32, sequence: u64) -> bool {
+    pub(super) fn is_sequence_used(&self, producer: u32, sequence: u64) -> bool {
         self.producers
             .get(producer as usize)
             .is_some_and(|producer_log| sequence < producer_log.next_sequence)
@@ -170,7 +170,7 @@ impl ReferenceLog {
 
     /// Returns the next sequence number at the time this epoch was opened, or `None` if the log never opens this epoch.
     pub(super) fn first_sequence_of_epoch(&self, producer: u32, epoch: u64) -> Option<u64> {
-        let epochs = &self.producers.get(producer as usize)?.epochs;
+        let epochs = &self.producers.get(producer as usize)?.epoch_starts;
         epochs.iter().find(|(opened, _)| *opened == epoch).map(|(_, next)| *next)
     }
 
@@ -181,9 +181,10 @@ impl ReferenceLog {
 
     /// Returns the batch that contains a sequence number.
     pub(super) fn batch_of(&self, producer: u32, sequence: u64) -> Option<&IndexedBatch> {
-        let indexes = &self.producers.get(producer as usize)?.batches;
+        let indexes = &self.producers.get(producer as usize)?.batch_indexes;
         let position =
             indexes.partition_point(|index| self.batches[*index as usize].first_sequence <= sequence);
-        Some(&self.batches[*indexes[..position].last()? as usize]).filter(|batch| sequence < batch.end())
+        Some(&self.batches[*indexes[..position].last()? as usize])
+            .filter(|batch| sequence < batch.end_sequence())
     }
 }

@@ -18,8 +18,8 @@ use sequor_wal::{
     disk::memory::{MemoryDisk, SECTOR_BYTES},
 };
 
-use super::data_dir_file_names::{IDENTITY_FILE, VOTE_FILE, segment, segment_id};
-use crate::random::{chance, pick, within};
+use super::data_dir_file_names::{IDENTITY_FILE, VOTE_FILE, segment_file_name, segment_id};
+use crate::random::{chance_per_mille, pick, random_in_range};
 
 /// Number of segments at the end of the log that are never corrupted: the preallocated ones, the active one, and the
 /// one before it, which may hold the last block.
@@ -47,7 +47,7 @@ const IDENTITIES_PER_MILLE: u64 = 50;
 pub(crate) struct CorruptedFiles {
     files: Vec<String>,
     /// A copy of the vote was replaced by an older one.
-    older_vote: bool,
+    has_stale_vote: bool,
 }
 
 impl CorruptedFiles {
@@ -56,7 +56,7 @@ impl CorruptedFiles {
             self.files.push(corruption.file.clone());
         }
         self.files.push(corruption.file);
-        self.older_vote |= corruption.label == OLDER_VOTE_LABEL;
+        self.has_stale_vote |= corruption.label == OLDER_VOTE_LABEL;
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -66,7 +66,7 @@ impl CorruptedFiles {
     /// Clears the corruption of the vote file, because a successful start rewrites all copies.
     pub(crate) fn clear_vote(&mut self) {
         self.files.retain(|file| file != VOTE_FILE);
-        self.older_vote = false;
+        self.has_stale_vote = false;
     }
 
     /// Clears the corruption of the segments that the broker has rewritten or deleted.
@@ -81,13 +81,13 @@ impl CorruptedFiles {
     pub(crate) fn explains_failure(&self, blamed: Option<&str>) -> bool {
         let Some(file) = blamed else { return false };
         match segment_id(file) {
-            Some(id) => (id - 1..=id + 1).any(|id| self.count(&segment(id)) > 0),
-            None if file == VOTE_FILE => self.count(file) > 1,
-            None => self.count(file) > 0,
+            Some(id) => (id - 1..=id + 1).any(|id| self.corruption_count(&segment_file_name(id)) > 0),
+            None if file == VOTE_FILE => self.corruption_count(file) > 1,
+            None => self.corruption_count(file) > 0,
         }
     }
 
-    fn count(&self, name: &str) -> usize {
+    fn corruption_count(&self, name: &str) -> usize {
         self.files.iter().filter(|corrupted| *corrupted == name).count()
     }
 }
@@ -119,26 +119,26 @@ pub(crate) fn inject(
     random: &mut ChaCha8Rng,
 ) -> Option<Corruption> {
     old_segments(disk)?;
-    if chance(random, VOTES_PER_MILLE) {
-        let copy = |random: &mut ChaCha8Rng| within(random, (0, VOTE_COPY_LAST)) * VOTE_COPY_BYTES;
-        if chance(random, OLDER_VOTES_PER_MILLE) {
+    if chance_per_mille(random, VOTES_PER_MILLE) {
+        let copy = |random: &mut ChaCha8Rng| random_in_range(random, (0, VOTE_COPY_LAST)) * VOTE_COPY_BYTES;
+        if chance_per_mille(random, OLDER_VOTES_PER_MILLE) {
             let at = copy(random);
-            let alone = corrupted.count(VOTE_FILE) == 0;
+            let alone = corrupted.corruption_count(VOTE_FILE) == 0;
             return alone
                 .then(|| replace_sector(disk, VOTE_FILE, at, sector(older_vote, at), OLDER_VOTE_LABEL))
                 .flatten();
         }
-        if corrupted.older_vote {
+        if corrupted.has_stale_vote {
             return None;
         }
-        if chance(random, ALL_VOTE_COPIES_PER_MILLE) {
-            let bytes = disk.image(VOTE_FILE)?.len();
+        if chance_per_mille(random, ALL_VOTE_COPIES_PER_MILLE) {
+            let bytes = disk.file_content(VOTE_FILE)?.len();
             disk.overwrite(VOTE_FILE, 0, &vec![0; bytes]);
             return Some(Corruption { file: VOTE_FILE.to_owned(), label: ALL_VOTE_COPIES_LABEL });
         }
         return corrupt_sector(disk, VOTE_FILE, copy, random);
     }
-    if chance(random, IDENTITIES_PER_MILLE) {
+    if chance_per_mille(random, IDENTITIES_PER_MILLE) {
         return corrupt_sector(disk, IDENTITY_FILE, |_| 0, random);
     }
     inject_into_log(disk, random)
@@ -156,7 +156,7 @@ fn old_segments(disk: &MemoryDisk) -> Option<Vec<String>> {
 pub(crate) fn inject_into_log(disk: &MemoryDisk, random: &mut ChaCha8Rng) -> Option<Corruption> {
     let segments = old_segments(disk)?;
     let name: &String = pick(random, &segments);
-    let sectors = disk.image(name).map_or(0, |image| image.len() / SECTOR_BYTES) as u64;
+    let sectors = disk.file_content(name).map_or(0, |image| image.len() / SECTOR_BYTES) as u64;
     if sectors == 0 {
         return None;
     }
@@ -170,18 +170,18 @@ fn corrupt_sector(
     pick_offset: impl Fn(&mut ChaCha8Rng) -> u64,
     random: &mut ChaCha8Rng,
 ) -> Option<Corruption> {
-    let image = disk.image(name).filter(|image| !image.is_empty())?;
+    let image = disk.file_content(name).filter(|image| !image.is_empty())?;
     let at = pick_offset(random);
-    match within(random, (0, 3)) {
+    match random_in_range(random, (0, 3)) {
         0 => {
             let byte = at + random.next_u64() % sector(&image, at).len() as u64;
-            disk.flip(name, byte, u8::try_from(within(random, (0, 7))).expect("below eight"));
+            disk.flip_bit(name, byte, u8::try_from(random_in_range(random, (0, 7))).expect("below eight"));
             Some(Corruption { file: name.to_owned(), label: "bit rot: flipped bit" })
         }
         1 => replace_sector(disk, name, at, Vec::new(), "bit rot: zeroed sector"),
         2 => {
             let others = disk.list().unwrap_or_default();
-            let other = disk.image(pick::<String>(random, &others)).unwrap_or_default();
+            let other = disk.file_content(pick::<String>(random, &others)).unwrap_or_default();
             replace_sector(disk, name, at, sector(&other, at), "bit rot: sector from any file")
         }
         _ => replace_sector(
@@ -209,7 +209,7 @@ fn replace_sector(
     mut by: Vec<u8>,
     label: &'static str,
 ) -> Option<Corruption> {
-    let before = sector(&disk.image(name)?, at);
+    let before = sector(&disk.file_content(name)?, at);
     by.resize(before.len(), 0);
     disk.overwrite(name, at, &by);
     (by != before).then(|| Corruption { file: name.to_owned(), label })
@@ -229,16 +229,22 @@ mod tests {
 
     #[test]
     fn failed_start_must_blame_a_corrupted_file() {
-        let third = with_corruption(&segment(3), "bit rot: zeroed sector");
-        assert!(third.explains_failure(Some(&segment(3))));
+        let third = with_corruption(&segment_file_name(3), "bit rot: zeroed sector");
+        assert!(third.explains_failure(Some(&segment_file_name(3))));
         assert!(
-            third.explains_failure(Some(&segment(4))),
+            third.explains_failure(Some(&segment_file_name(4))),
             "the next segment no longer chains to the corrupt one"
         );
-        assert!(third.explains_failure(Some(&segment(2))), "the corrupt segment may have hidden a torn end");
-        assert!(!third.explains_failure(Some(&segment(1))) && !third.explains_failure(Some(&segment(5))));
+        assert!(
+            third.explains_failure(Some(&segment_file_name(2))),
+            "the corrupt segment may have hidden a torn end"
+        );
+        assert!(
+            !third.explains_failure(Some(&segment_file_name(1)))
+                && !third.explains_failure(Some(&segment_file_name(5)))
+        );
         assert!(!third.explains_failure(Some(IDENTITY_FILE)) && !third.explains_failure(None));
-        assert!(!CorruptedFiles::default().explains_failure(Some(&segment(1))));
+        assert!(!CorruptedFiles::default().explains_failure(Some(&segment_file_name(1))));
         let mut one = with_corruption(VOTE_FILE, "bit rot: zeroed sector");
         assert!(!one.explains_failure(Some(VOTE_FILE)), "three copies are left");
         one.add(Corruption { file: VOTE_FILE.into(), label: "bit rot: flipped bit" });
@@ -252,7 +258,7 @@ mod tests {
         let disk = MemoryDisk::new();
         let file =
             |name: &str, byte: u8| disk.replace(name, &vec![byte; 4 * VOTE_COPY_BYTES as usize]).unwrap();
-        (1..10).for_each(|id| file(&segment(id), 1));
+        (1..10).for_each(|id| file(&segment_file_name(id), 1));
         file(VOTE_FILE, 2);
         let older = vec![3; 4 * VOTE_COPY_BYTES as usize];
         let mut random = ChaCha8Rng::seed_from_u64(1);

@@ -5,7 +5,7 @@ pub(crate) const IDENTITY_FILE: &str = "identity";
 const SEGMENT_PREFIX: &str = "segment-";
 
 /// Returns the file name of a segment.
-pub(crate) fn segment(id: u64) -> String {
+pub(crate) fn segment_file_name(id: u64) -> String {
     format!("{SEGMENT_PREFIX}{id:020}")
 }
 

@@ -2,7 +2,7 @@
 
 use rand_chacha::ChaCha8Rng;
 
-use crate::random::within;
+use crate::random::random_in_range;
 
 /// Which files a disk loses, or reverts to an older version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,8 +26,8 @@ pub(crate) enum FileLossKind {
 }
 
 impl FileLossKind {
-    pub(crate) fn draw(random: &mut ChaCha8Rng) -> Self {
-        match within(random, (0, 18)) {
+    pub(crate) fn random(random: &mut ChaCha8Rng) -> Self {
+        match random_in_range(random, (0, 18)) {
             0..=3 => Self::Segment,
             4 => Self::Vote,
             5 => Self::Identity,
@@ -39,7 +39,7 @@ impl FileLossKind {
         }
     }
 
-    pub(crate) fn label_start_failed(self) -> &'static str {
+    pub(crate) fn start_failed_label(self) -> &'static str {
         match self {
             Self::Segment => "start failed: missing segment",
             Self::NewestSegments => "start failed: missing newest segments",
@@ -51,7 +51,7 @@ impl FileLossKind {
         }
     }
 
-    pub(crate) fn label_nothing_lost(self) -> &'static str {
+    pub(crate) fn nothing_lost_label(self) -> &'static str {
         match self {
             Self::Segment => "nothing lost: missing preallocated segment",
             Self::NewestSegments => "nothing lost: all preallocated segments missing",
@@ -62,7 +62,7 @@ impl FileLossKind {
         }
     }
 
-    pub(crate) fn label_undetected(self, entries: bool) -> &'static str {
+    pub(crate) fn undetected_label(self, entries: bool) -> &'static str {
         match (self, entries) {
             (Self::OlderDirectory, true) => "undetected loss: entries and votes",
             (_, true) => "undetected loss: entries",

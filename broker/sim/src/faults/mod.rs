@@ -15,7 +15,7 @@ use sequor_broker::core::time::MonotonicTime;
 use super::{
     brokers::machine::CrashKind,
     network::NetworkConditions,
-    random::{chance, pick, within},
+    random::{chance_per_mille, pick, random_in_range},
 };
 
 /// A fault to inject, or the end of a fault.
@@ -169,20 +169,20 @@ impl FaultSchedule {
 
     /// Returns a copy of the schedule without the faults in `range`.
     #[must_use]
-    pub fn without(&self, range: std::ops::Range<usize>) -> Self {
+    pub fn without_range(&self, range: std::ops::Range<usize>) -> Self {
         let mut faults = self.0.clone();
         faults.drain(range);
         Self(faults)
     }
 
     /// Returns one line of text per fault, with its time and its kind.
-    pub fn lines(&self) -> impl Iterator<Item = String> {
+    pub fn display_lines(&self) -> impl Iterator<Item = String> {
         self.0.iter().map(|(at, fault)| format!("{:>9.3} s  {fault:?}", at.0 as f64 / 1e6))
     }
 }
 
 /// Generates the random fault schedule of a run.
-pub(super) fn schedule(
+pub(super) fn random_schedule(
     random: &mut ChaCha8Rng,
     profile: FaultProfile,
     brokers: u64,
@@ -205,24 +205,25 @@ pub(super) fn schedule(
     if profile == FaultProfile::Congested {
         return congestion_schedule(random, brokers, clients, until);
     }
-    let kinds = enabled_kinds(random);
-    let mut now = MonotonicTime::from_ms(within(random, (100, 600)));
+    let kinds = random_fault_kinds(random);
+    let mut now = MonotonicTime::from_ms(random_in_range(random, (100, 600)));
     while now < until {
-        if chance(random, FAULT_FREE_PER_MILLE) {
+        if chance_per_mille(random, FAULT_FREE_PER_MILLE) {
             schedule.extend(
                 [Fault::Heal, Fault::ChangeNetwork(NetworkConditions::HEALTHY), Fault::FreeDisks]
                     .map(|calm| (now, calm)),
             );
-            now = now + 1000 * within(random, FAULT_FREE_MS);
+            now = now + 1000 * random_in_range(random, FAULT_FREE_MS);
         } else if !kinds.is_empty() {
             let kind = *pick(random, &kinds);
             schedule.push((now, random_fault(random, kind, brokers, clients)));
         }
-        if profile == FaultProfile::Limits && chance(random, PANICS_PER_MILLE) {
-            let (operation, count) = (*pick(random, &PANICKING_OPERATIONS), within(random, (1, 3)) as u32);
+        if profile == FaultProfile::Limits && chance_per_mille(random, PANICS_PER_MILLE) {
+            let (operation, count) =
+                (*pick(random, &PANICKING_OPERATIONS), random_in_range(random, (1, 3)) as u32);
             schedule.push((now, Fault::Panic { operation, count }));
         }
-        now = now + 1000 * within(random, FAULT_INTERVAL_MS);
+        now = now + 1000 * random_in_range(random, FAULT_INTERVAL_MS);
     }
     FaultSchedule(schedule)
 }
@@ -264,8 +265,8 @@ const FAULT_FREE_AFTER_LOSS_MS: (u64, u64) = (5_000, 8_000);
 /// Minimum time between the last file loss and the end of the fault phase, in microseconds.
 const LAST_LOSS_BEFORE_END_US: u64 = 9_000_000;
 
-fn enabled_kinds(random: &mut ChaCha8Rng) -> Vec<usize> {
-    (0..FAULT_KINDS).filter(|_| chance(random, 400)).collect()
+fn random_fault_kinds(random: &mut ChaCha8Rng) -> Vec<usize> {
+    (0..FAULT_KINDS).filter(|_| chance_per_mille(random, 400)).collect()
 }
 
 /// Generates a schedule of file losses for one broker. Between the losses it injects only `TRANSIENT_KINDS`, so that
@@ -276,34 +277,35 @@ fn file_loss_schedule(
     clients: usize,
     until: MonotonicTime,
 ) -> FaultSchedule {
-    let victim = within(random, (1, brokers));
-    let kinds: Vec<usize> = TRANSIENT_KINDS.iter().copied().filter(|_| chance(random, 400)).collect();
+    let victim = random_in_range(random, (1, brokers));
+    let kinds: Vec<usize> =
+        TRANSIENT_KINDS.iter().copied().filter(|_| chance_per_mille(random, 400)).collect();
     let mut schedule = Vec::new();
     let calm = |now| [Fault::Heal, Fault::ChangeNetwork(NetworkConditions::HEALTHY)].map(|calm| (now, calm));
-    let mut now = MonotonicTime::from_ms(within(random, (1_000, 3_000)));
+    let mut now = MonotonicTime::from_ms(random_in_range(random, (1_000, 3_000)));
     while now < until {
-        match within(random, (0, 9)) {
+        match random_in_range(random, (0, 9)) {
             0 => {
                 schedule.extend(calm(now));
-                now = now + 1000 * within(random, (100, 1_500));
+                now = now + 1000 * random_in_range(random, (100, 1_500));
             }
             1..=3 => schedule.push((now, Fault::CopyDisk { broker: victim })),
             4..=6 if now + LAST_LOSS_BEFORE_END_US < until => {
                 schedule.extend(calm(now));
                 schedule.push((now, random_file_loss(random, victim)));
-                now = now + 1000 * within(random, FAULT_FREE_AFTER_LOSS_MS);
+                now = now + 1000 * random_in_range(random, FAULT_FREE_AFTER_LOSS_MS);
             }
             _ if !kinds.is_empty() => {
                 let kind = *pick(random, &kinds);
                 let fault = match kind {
-                    SLOW_NETWORK => Fault::ChangeNetwork(NetworkConditions::slow(random)),
+                    SLOW_NETWORK => Fault::ChangeNetwork(NetworkConditions::random_slow(random)),
                     kind => random_fault(random, kind, brokers, clients),
                 };
                 schedule.push((now, fault));
             }
             _ => {}
         }
-        now = now + 1000 * within(random, FAULT_INTERVAL_MS);
+        now = now + 1000 * random_in_range(random, FAULT_INTERVAL_MS);
     }
     FaultSchedule(schedule)
 }
@@ -317,23 +319,23 @@ fn starvation_schedule(
     until: MonotonicTime,
 ) -> FaultSchedule {
     let mut schedule = Vec::new();
-    if chance(random, STARVED_PER_MILLE) {
-        let wait_us = 1000 * within(random, CPU_WAIT_MAX_MS);
-        let mut now = MonotonicTime::from_ms(within(random, (0, 2_000)));
+    if chance_per_mille(random, STARVED_PER_MILLE) {
+        let wait_us = 1000 * random_in_range(random, CPU_WAIT_MAX_MS);
+        let mut now = MonotonicTime::from_ms(random_in_range(random, (0, 2_000)));
         while now < until {
-            let for_us = 1000 * within(random, STARVED_PERIOD_MS);
+            let for_us = 1000 * random_in_range(random, STARVED_PERIOD_MS);
             let is_first = schedule.is_empty();
-            let waiting = (1..=brokers).filter(|_| is_first || chance(random, 500));
+            let waiting = (1..=brokers).filter(|_| is_first || chance_per_mille(random, 500));
             schedule.extend(waiting.map(|broker| (now, Fault::Starve { broker, wait_us, for_us })));
-            now = now + for_us + 1000 * within(random, UNSTARVED_PERIOD_MS);
+            now = now + for_us + 1000 * random_in_range(random, UNSTARVED_PERIOD_MS);
         }
     }
-    let kinds: Vec<usize> = CLIENT_KINDS.iter().copied().filter(|_| chance(random, 400)).collect();
-    let mut now = MonotonicTime::from_ms(within(random, FAULT_INTERVAL_MS));
+    let kinds: Vec<usize> = CLIENT_KINDS.iter().copied().filter(|_| chance_per_mille(random, 400)).collect();
+    let mut now = MonotonicTime::from_ms(random_in_range(random, FAULT_INTERVAL_MS));
     while now < until && !kinds.is_empty() {
         let kind = *pick(random, &kinds);
         schedule.push((now, random_fault(random, kind, brokers, clients)));
-        now = now + 1000 * within(random, FAULT_INTERVAL_MS);
+        now = now + 1000 * random_in_range(random, FAULT_INTERVAL_MS);
     }
     schedule.sort_by_key(|(at, _)| *at);
     FaultSchedule(schedule)
@@ -341,10 +343,10 @@ fn starvation_schedule(
 
 /// Generates a schedule in which a follower catches up over a narrow uplink.
 fn catch_up_schedule(random: &mut ChaCha8Rng) -> FaultSchedule {
-    let crash_at = MonotonicTime::from_ms(within(random, CATCH_UP_CRASH_AT_MS));
-    let down_us = 1000 * within(random, CATCH_UP_DOWNTIME_MS);
+    let crash_at = MonotonicTime::from_ms(random_in_range(random, CATCH_UP_CRASH_AT_MS));
+    let down_us = 1000 * random_in_range(random, CATCH_UP_DOWNTIME_MS);
     FaultSchedule(vec![
-        (MonotonicTime(0), Fault::ChangeNetwork(NetworkConditions::narrow(random))),
+        (MonotonicTime(0), Fault::ChangeNetwork(NetworkConditions::random_low_bandwidth(random))),
         (crash_at, Fault::CrashFollower { down_us }),
     ])
 }
@@ -356,11 +358,11 @@ fn congestion_schedule(
     clients: usize,
     until: MonotonicTime,
 ) -> FaultSchedule {
-    let FaultSchedule(mut faults) = schedule(random, FaultProfile::Swarm, brokers, clients, until);
+    let FaultSchedule(mut faults) = random_schedule(random, FaultProfile::Swarm, brokers, clients, until);
     faults.insert(0, (MonotonicTime(0), Fault::ChangeNetwork(NetworkConditions::HEALTHY)));
     for (_, fault) in &mut faults {
         if let Fault::ChangeNetwork(conditions) = fault {
-            *conditions = conditions.congested(random);
+            *conditions = conditions.with_congestion(random);
         }
     }
     FaultSchedule(faults)
@@ -368,34 +370,35 @@ fn congestion_schedule(
 
 fn random_file_loss(random: &mut ChaCha8Rng, broker: u64) -> Fault {
     let crash_kind = *pick(random, &[CrashKind::PowerCut, CrashKind::Kill]);
-    let is_short = chance(random, 500);
-    let down_us = 1000 * within(random, if is_short { SHORT_DOWNTIME_MS } else { FILE_LOSS_DOWNTIME_MS });
-    Fault::LoseFiles { broker, kind: FileLossKind::draw(random), crash_kind, down_us }
+    let is_short = chance_per_mille(random, 500);
+    let down_us =
+        1000 * random_in_range(random, if is_short { SHORT_DOWNTIME_MS } else { FILE_LOSS_DOWNTIME_MS });
+    Fault::LoseFiles { broker, kind: FileLossKind::random(random), crash_kind, down_us }
 }
 
 /// Returns a random broker other than `broker`, if there is one.
-fn other_than(broker: u64, brokers: u64, random: &mut ChaCha8Rng) -> u64 {
-    (broker + within(random, (0, brokers.max(2) - 2))) % brokers + 1
+fn random_other_broker(broker: u64, brokers: u64, random: &mut ChaCha8Rng) -> u64 {
+    (broker + random_in_range(random, (0, brokers.max(2) - 2))) % brokers + 1
 }
 
 fn random_fault(random: &mut ChaCha8Rng, kind: usize, brokers: u64, clients: usize) -> Fault {
-    let broker = within(random, (1, brokers));
-    let other = other_than(broker, brokers, random);
+    let broker = random_in_range(random, (1, brokers));
+    let other = random_other_broker(broker, brokers, random);
     let client = usize::try_from(random.next_u64() % clients as u64).expect("below the number of clients");
     let crash_kind = *pick(random, &[CrashKind::PowerCut, CrashKind::Kill]);
-    let down_us = 1000 * within(random, (1, 1500));
+    let down_us = 1000 * random_in_range(random, (1, 1500));
     match kind {
         0 => Fault::Crash { broker, crash_kind, down_us },
         // A long downtime: the peers may have trimmed the entries that the broker needs next.
-        1 => Fault::Crash { broker, crash_kind, down_us: down_us * within(random, (1, 16)) },
+        1 => Fault::Crash { broker, crash_kind, down_us: down_us * random_in_range(random, (1, 16)) },
         2 => Fault::CrashAll { crash_kind, down_us },
         3 => Fault::Pause { broker, for_us: down_us },
         4 => {
-            let inbound = chance(random, 700);
-            Fault::Isolate { broker, inbound, outbound: !inbound || chance(random, 500) }
+            let inbound = chance_per_mille(random, 700);
+            Fault::Isolate { broker, inbound, outbound: !inbound || chance_per_mille(random, 500) }
         }
         5 => Fault::CutLink { from: broker, to: other },
-        6 => Fault::ChangeNetwork(NetworkConditions::draw(random)),
+        6 => Fault::ChangeNetwork(NetworkConditions::random_faulty(random)),
         7 => Fault::ResetClient { client },
         8 => Fault::ReplaceClient { client },
         9 => Fault::Zombie { client, for_us: down_us * 2 },
@@ -409,8 +412,8 @@ fn random_fault(random: &mut ChaCha8Rng, kind: usize, brokers: u64, clients: usi
         16 => Fault::HangDisk { broker, for_us: down_us },
         // After a long downtime, the peers may have trimmed the corrupt entries.
         BIT_ROT => Fault::BitRot { broker, down_us: down_us * pick(random, &[1, 1, 4, 16]) },
-        18 => Fault::RetryStorm { times: within(random, (2, 12)) },
-        19 => Fault::CutClient { client, broker, inbound: chance(random, 500) },
+        18 => Fault::RetryStorm { times: random_in_range(random, (2, 12)) },
+        19 => Fault::CutClient { client, broker, inbound: chance_per_mille(random, 500) },
         20 => Fault::SendGarbage { client },
         21 => Fault::PauseClient { client, for_us: down_us },
         _ => Fault::JumpClientClock { client, by_us: down_us },
@@ -430,12 +433,12 @@ mod tests {
         let mut quiet_us = 0;
         for seed in 0..SEEDS {
             let mut random = ChaCha8Rng::seed_from_u64(seed);
-            let FaultSchedule(faults) = schedule(&mut random, FaultProfile::Swarm, 3, 3, until);
+            let FaultSchedule(faults) = random_schedule(&mut random, FaultProfile::Swarm, 3, 3, until);
             // Sum the fault-free periods: the time from each point at which all faults end to the next fault.
             let times = faults.iter().zip(faults.iter().skip(1));
             quiet_us += times
                 .filter(|((_, fault), _)| matches!(fault, Fault::FreeDisks))
-                .map(|((since, _), (next, _))| next.since(*since))
+                .map(|((since, _), (next, _))| next.micros_since(*since))
                 .sum::<u64>();
         }
         let per_mille = 1000 * quiet_us / (SEEDS * until.0);

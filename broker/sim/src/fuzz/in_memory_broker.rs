@@ -39,11 +39,11 @@ pub(super) struct SingleNodeBroker {
     pub(super) core: BrokerCore,
     disk: MemoryDisk,
     /// The state of a follower, and the index of the last entry that it has applied.
-    replica: (StateMachine, u64),
+    follower_state: (StateMachine, u64),
     now: MonotonicTime,
-    last_id: u64,
+    last_request_id: u64,
     /// The fencing tokens that each request carries.
-    pub(super) tokens: Vec<Token>,
+    pub(super) fencing_tokens: Vec<Token>,
 }
 
 impl SingleNodeBroker {
@@ -52,8 +52,16 @@ impl SingleNodeBroker {
             (MemoryDisk::new(), InitialClusterConfig::new(members(), ClusterWideSettings::default()));
         let initial_config = initial_config.expect("one member is a cluster");
         initial_config.checkpoint(CLUSTER).save(&disk, &IoPriority::high()).expect(DISK_NEVER_FAILS);
-        let (core, replica) = (start(&disk, MonotonicTime(0)), (StateMachine::new(&initial_config), 0));
-        let mut broker = Self { core, disk, replica, now: MonotonicTime(0), last_id: 0, tokens: Vec::new() };
+        let (core, follower_state) =
+            (start_core(&disk, MonotonicTime(0)), (StateMachine::new(&initial_config), 0));
+        let mut broker = Self {
+            core,
+            disk,
+            follower_state,
+            now: MonotonicTime(0),
+            last_request_id: 0,
+            fencing_tokens: Vec::new(),
+        };
         broker.elect();
         broker
     }
@@ -65,19 +73,25 @@ impl SingleNodeBroker {
     /// Sends requests concurrently. Returns the response to each, after checking that there is exactly one, and that it
     /// fits its frame. A request that the client library would not send gets the library's error.
     pub(super) fn call_all(&mut self, requests: &[Request]) -> Vec<Response> {
-        let context =
-            RequestMetadata { timeout_ms: 60_000, tokens: self.tokens.clone(), ..RequestMetadata::default() };
+        let context = RequestMetadata {
+            timeout_ms: 60_000,
+            tokens: self.fencing_tokens.clone(),
+            ..RequestMetadata::default()
+        };
         let mut responses = BTreeMap::new();
         for request in requests {
-            self.last_id += 1;
-            let caller =
-                RequestOrigin { stream: STREAM, id: RequestId(self.last_id), ..RequestOrigin::default() };
+            self.last_request_id += 1;
+            let caller = RequestOrigin {
+                stream: STREAM,
+                id: RequestId(self.last_request_id),
+                ..RequestOrigin::default()
+            };
             match frame::encode_request(caller.id, &context, request) {
                 Ok(_) => self.core.handle_request(self.now, caller, &context, request.clone()),
                 Err(rejection) => _ = responses.insert(caller.id, Response::Rejected(rejection)),
             }
         }
-        for (id, response) in self.run() {
+        for (id, response) in self.run_until_idle() {
             assert!(responses.insert(id, response).is_none(), "request {id} has two responses");
         }
         assert_eq!(responses.len(), requests.len(), "each request has a response");
@@ -89,7 +103,9 @@ impl SingleNodeBroker {
         let request = [request.into()];
         for _ in 0..ITERATIONS_MAX {
             match self.call_all(&request).swap_remove(0) {
-                Response::Rejected(rejection) if rejection.class() == RetryClass::Backoff => self.wait(1),
+                Response::Rejected(rejection) if rejection.retry_class() == RetryClass::Backoff => {
+                    self.advance_ticks(1);
+                }
                 response => return response,
             }
         }
@@ -101,7 +117,7 @@ impl SingleNodeBroker {
     pub(super) fn read_stream(&mut self, request: impl Into<Request>) -> Vec<Response> {
         let mut deliveries = Vec::new();
         self.call(request);
-        let id = RequestId(self.last_id);
+        let id = RequestId(self.last_request_id);
         self.core.handle_delivery_consumed(STREAM, id);
         while let Some(reply) = self.core.poll_delivery(DELIVERY_BYTES) {
             deliveries.push(assert_fits_frame(id, reply.response));
@@ -114,17 +130,17 @@ impl SingleNodeBroker {
     }
 
     /// Advances the time by this many ticks of 100 ms.
-    pub(super) fn wait(&mut self, ticks: usize) {
+    pub(super) fn advance_ticks(&mut self, ticks: usize) {
         for _ in 0..ticks {
             self.now = self.now + TICK_US;
             self.core.handle_tick(self.now);
-            assert!(self.run().is_empty(), "no request is open");
+            assert!(self.run_until_idle().is_empty(), "no request is open");
         }
     }
 
     /// Writes a checkpoint, and removes the segments that are no longer needed.
-    pub(super) fn checkpoint(&mut self) {
-        let state = self.core.freeze().expect("the log is readable");
+    pub(super) fn write_checkpoint(&mut self) {
+        let state = self.core.capture_state().expect("the log is readable");
         let (retention_bounds, _) =
             state.save(&self.disk, &IoPriority::high()).expect("the checkpoint is readable");
         Checkpoint::prune(&self.disk, CHECKPOINTS_KEPT).expect(DISK_NEVER_FAILS);
@@ -137,69 +153,73 @@ impl SingleNodeBroker {
 
     /// Restarts the broker from its newest checkpoint.
     pub(super) fn restart(&mut self) {
-        self.core = start(&self.disk, self.now);
+        self.core = start_core(&self.disk, self.now);
         self.elect();
     }
 
     /// Restores a backup of this broker's state as the initial state of a new cluster.
     pub(super) fn restore_backup(&self) {
-        let snapshot = Snapshot::oldest(&self.disk, self.core.log().first_index()).expect(DISK_NEVER_FAILS);
-        let Snapshot { index, content, .. } = snapshot.expect("a checkpoint matches the log");
-        let checkpoint = Checkpoint::decode(index, &content).expect("the checkpoint file is intact");
+        let snapshot =
+            Snapshot::load_oldest(&self.disk, self.core.log().first_index()).expect(DISK_NEVER_FAILS);
+        let Snapshot { last_index, checkpoint_data, .. } = snapshot.expect("a checkpoint matches the log");
+        let checkpoint =
+            Checkpoint::decode(last_index, &checkpoint_data).expect("the checkpoint file is intact");
         let state = CoreStartupState::from_checkpoint(&checkpoint).expect("the checkpoint is readable");
         let state = state.replay(self.core.log()).expect("the log follows from the checkpoint");
         assert_eq!(state.state().hash(), self.core.state().hash(), "a backup holds the broker's state");
         let renewed = state.into_new_cluster(members(), 1 << 31).expect("one member is a cluster");
-        CoreStartupState::from_checkpoint(&renewed.checkpoint())
+        CoreStartupState::from_checkpoint(&renewed.to_checkpoint())
             .expect("a new cluster starts from the restored state");
     }
 
     fn elect(&mut self) {
         while !self.core.is_leader() {
-            self.wait(1);
+            self.advance_ticks(1);
         }
     }
 
     /// Runs the core until it is idle. Returns the responses.
-    fn run(&mut self) -> Vec<(RequestId, Response)> {
+    fn run_until_idle(&mut self) -> Vec<(RequestId, Response)> {
         let (core, now, mut responses) = (&mut self.core, self.now, Vec::new());
         for iterations in 0.. {
             assert!(iterations < ITERATIONS_MAX, "the work does not end");
             let meter = CostMeter::start();
             core.run_iteration(now, 0);
-            while let Some(reply) = core.poll_reply() {
+            while let Some(reply) = core.poll_response() {
                 responses.push((reply.caller.id, assert_fits_frame(reply.caller.id, reply.response)));
             }
             assert!(
-                meter.units() <= ITERATION_WORK_UNITS_MAX,
+                meter.units_used() <= ITERATION_WORK_UNITS_MAX,
                 "one iteration takes {} work units",
-                meter.units()
+                meter.units_used()
             );
             assert_eq!(core.poll_panic(), None);
-            assert!(core.halted().is_none(), "the broker has halted: {:?}", core.halted());
-            while let Some(task) = core.poll_preallocate(now) {
+            assert!(core.halt_reason().is_none(), "the broker has halted: {:?}", core.halt_reason());
+            while let Some(task) = core.poll_preallocate_task(now) {
                 core.handle_preallocated(now, task.run().expect(DISK_NEVER_FAILS));
             }
             match core.poll_write_task(now).as_ref().map(WriteTask::run) {
-                Some(done) => core.handle_synced(now, done.expect(DISK_NEVER_FAILS)),
+                Some(done) => core.handle_write_completion(now, done.expect(DISK_NEVER_FAILS)),
                 None if core.needs_iteration() => {}
                 None => break,
             }
         }
-        self.replicate();
+        self.apply_as_follower();
         responses
     }
 
     /// Applies the new entries as a follower does.
-    fn replicate(&mut self) {
-        let (state, applied) = &mut self.replica;
+    fn apply_as_follower(&mut self) {
+        let (state, applied) = &mut self.follower_state;
         for index in *applied + 1..=self.core.applied_index() {
             let data = self.core.log().entry(index).expect("an applied entry is readable").data;
             if data.is_empty() {
                 continue;
             }
-            let (meter, effects) =
-                (CostMeter::start(), EntryEffectIter::open(data).expect("the entry has an envelope"));
+            let (meter, effects) = (
+                CostMeter::start(),
+                EntryEffectIter::from_entry_data(data).expect("the entry has an envelope"),
+            );
             assert!(
                 state.begin_entry(index, effects.header.log_time_ms, effects.header.wall_ms),
                 "log time never decreases"
@@ -209,9 +229,9 @@ impl SingleNodeBroker {
                 assert!(applied.is_ok(), "a follower evaluates entry {index} differently");
             }
             assert!(
-                meter.units() <= ITERATION_WORK_UNITS_MAX,
+                meter.units_used() <= ITERATION_WORK_UNITS_MAX,
                 "entry {index} takes {} work units",
-                meter.units()
+                meter.units_used()
             );
         }
         if self.core.applied_index() >= *applied {
@@ -222,19 +242,19 @@ impl SingleNodeBroker {
 }
 
 fn members() -> Vec<Member> {
-    vec![Member { id: BrokerId(1), address: "broker-1:7400".into(), certificate: [1; 32] }]
+    vec![Member { id: BrokerId(1), address: "broker-1:7400".into(), certificate_fingerprint: [1; 32] }]
 }
 
 /// Starts a core from the newest checkpoint on a disk.
-fn start(disk: &MemoryDisk, now: MonotonicTime) -> BrokerCore {
+fn start_core(disk: &MemoryDisk, now: MonotonicTime) -> BrokerCore {
     let checkpoint = Checkpoint::load_latest(disk).expect(DISK_NEVER_FAILS).expect("the genesis is there");
     let state = CoreStartupState::from_checkpoint(&checkpoint).expect("the checkpoint is readable");
     let identity =
         BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: 1, incarnation: Some([1; 16]) };
     let sizes =
         sequor_wal::LogSettings { segment_bytes: 3 << 20, block_bytes_max: 5 << 18, ..Default::default() };
-    let opened = open_trimmed(state.position(), Arc::new(disk.clone()), &identity, sizes, |_, _| {});
-    let RecoveredLog { log, commit, .. } = opened.expect("the log is readable");
+    let opened = open_trimmed(state.last_entry(), Arc::new(disk.clone()), &identity, sizes, |_, _| {});
+    let RecoveredLog { log, commit_index, .. } = opened.expect("the log is readable");
     let settings = CoreSettings {
         retention: Default::default(),
         cluster: CLUSTER,
@@ -246,7 +266,7 @@ fn start(disk: &MemoryDisk, now: MonotonicTime) -> BrokerCore {
         feature_level: FEATURE_LEVEL,
         seed: 1,
     };
-    BrokerCore::new(settings, state, log, commit, now)
+    BrokerCore::new(settings, state, log, commit_index, now)
 }
 
 /// Checks that a response fits into a protocol frame. Otherwise the client would get an error for a request that may be

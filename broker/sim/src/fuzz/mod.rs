@@ -35,23 +35,23 @@ const IDEMPOTENCY_MS: u64 = 60_000;
 
 /// Runs the input as a sequence of valid requests at the limits, mixed with checkpoints, trims, backups and restarts.
 /// Panics if the broker's state diverges from a model, or an iteration exceeds its CPU budget.
-pub fn limits(data: &[u8]) {
+pub fn fuzz_limits(data: &[u8]) {
     let (broker, generator) = (SingleNodeBroker::new(), RequestGenerator::new(LIST_MAX + 88));
     let mut harness = LimitsHarness {
         broker,
         generator,
         model: KeyLeaseModel::default(),
         producers: Vec::new(),
-        transactions: 0,
+        transaction_count: 0,
     };
     let mut source = RandomChoices::new(data);
     for _ in 0..ACTIONS_MAX {
         if source.is_exhausted() {
             break;
         }
-        harness.act(&mut source);
+        harness.run_random_action(&mut source);
     }
-    harness.broker.checkpoint();
+    harness.broker.write_checkpoint();
     harness.broker.restart();
     harness.check_keys(data.len().is_multiple_of(2));
 }
@@ -64,17 +64,17 @@ struct LimitsHarness {
     /// The named producers, each with its next sequence number.
     producers: Vec<ProducerInfo>,
     /// Number of idempotency keys that were used.
-    transactions: u128,
+    transaction_count: u128,
 }
 
 impl LimitsHarness {
-    fn act(&mut self, source: &mut RandomChoices<'_>) {
-        match source.below(32) {
-            0..=20 => self.send(source),
+    fn run_random_action(&mut self, source: &mut RandomChoices<'_>) {
+        match source.number_below(32) {
+            0..=20 => self.send_random_requests(source),
             21 => self.append(source),
             22 => self.read_stream(source),
-            23 | 24 => self.broker.wait(source.size(256)),
-            25 | 26 => self.broker.checkpoint(),
+            23 | 24 => self.broker.advance_ticks(source.random_size(256)),
+            25 | 26 => self.broker.write_checkpoint(),
             27 | 28 => self.trim(source),
             29 => self.broker.restart(),
             30 => self.broker.restore_backup(),
@@ -84,18 +84,18 @@ impl LimitsHarness {
         self.model.expire(|lease| sessions.is_alive(lease));
     }
 
-    fn send(&mut self, source: &mut RandomChoices<'_>) {
+    fn send_random_requests(&mut self, source: &mut RandomChoices<'_>) {
         let until_ms = self.broker.log_time_ms() + IDEMPOTENCY_MS;
-        let requests = self.generator.draw(source).into_iter().map(|input| {
-            self.transactions += 1;
-            input.into_request(IdempotencyKey { id: self.transactions.to_be_bytes(), until_ms })
+        let requests = self.generator.generate_burst(source).into_iter().map(|input| {
+            self.transaction_count += 1;
+            input.into_request(IdempotencyKey { id: self.transaction_count.to_be_bytes(), until_ms })
         });
         let requests: Vec<_> = requests.collect();
         let responses = self.broker.call_all(&requests);
         for (request, response) in requests.iter().zip(&responses) {
-            self.generator.observe(response);
+            self.generator.record_response(response);
             self.model.apply(request, response);
-            self.observe(response);
+            self.record_response(response);
         }
         if let ([request], [Response::Txn(first)]) = (&requests[..], &responses[..])
             && source.one_in(4)
@@ -107,13 +107,13 @@ impl LimitsHarness {
         }
     }
 
-    fn observe(&mut self, response: &Response) {
+    fn record_response(&mut self, response: &Response) {
         match response {
             Response::OpenProducer(producer) => self.producers.push(producer.clone()),
             Response::Txn(done) => {
                 if let Some(OpResult::Fenced { token }) = done.results.first() {
-                    self.broker.tokens.insert(0, *token);
-                    self.broker.tokens.truncate(TOKENS_MAX);
+                    self.broker.fencing_tokens.insert(0, *token);
+                    self.broker.fencing_tokens.truncate(TOKENS_MAX);
                 }
             }
             _ => {}
@@ -123,22 +123,22 @@ impl LimitsHarness {
     /// Appends one large batch, or a small one for each producer.
     fn append(&mut self, source: &mut RandomChoices<'_>) {
         let producers = if source.one_in(2) { self.producers.len() } else { 1 };
-        let mut record = Record::new(vec![b'v'; source.size(BATCH_BYTES_MAX / producers.max(1))]);
+        let mut record = Record::new(vec![b'v'; source.random_size(BATCH_BYTES_MAX / producers.max(1))]);
         if producers == 1 {
-            record.key = source.one_in(2).then(|| vec![b'n'; source.size(KEY_BYTES_MAX)].into());
-            let name = Bytes::from(vec![b'h'; source.size(HEADER_NAME_BYTES_MAX)]);
-            let headers = if source.one_in(3) { source.size(HEADERS_MAX) } else { 0 };
+            record.key = source.one_in(2).then(|| vec![b'n'; source.random_size(KEY_BYTES_MAX)].into());
+            let name = Bytes::from(vec![b'h'; source.random_size(HEADER_NAME_BYTES_MAX)]);
+            let headers = if source.one_in(3) { source.random_size(HEADERS_MAX) } else { 0 };
             record = (0..headers).fold(record, |record, _| record.with_header(name.clone(), ""));
         }
         let mut batch = BatchBuilder::new();
-        let records = if producers == 1 { source.size(BATCH_RECORDS_MAX) } else { 1 };
-        while batch.count() < records && batch.push(&record).is_ok() {}
+        let records = if producers == 1 { source.random_size(BATCH_RECORDS_MAX) } else { 1 };
+        while batch.record_count() < records && batch.push(&record).is_ok() {}
         if batch.is_empty() {
             return;
         }
         let append = |producer: &mut ProducerInfo| {
             let sealed = batch.clone().seal(producer.id, producer.epoch, producer.next);
-            producer.next = producer.next.plus(batch.count() as u64);
+            producer.next = producer.next.plus(batch.record_count() as u64);
             Request::from(AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch: sealed })
         };
         let requests: Vec<_> = self.producers.iter_mut().take(producers).map(append).collect();
@@ -152,7 +152,7 @@ impl LimitsHarness {
             self.broker.read_stream(SubscribeRequest::all(self.broker.core.first_offset()));
             return;
         }
-        let (keys, from) = (self.generator.keys(source), Some(self.generator.revision(source)));
+        let (keys, from) = (self.generator.pick_key_range(source), Some(self.generator.revision(source)));
         let (snapshot, previous, replays) = (source.one_in(3), source.one_in(2), source.one_in(3));
         self.broker.read_stream(WatchQuery { keys, from, snapshot, previous, replay_from_log: replays });
     }
@@ -160,12 +160,12 @@ impl LimitsHarness {
     /// Trims all records, compacts all old revisions, and lets the broker delete the segments.
     fn trim(&mut self, source: &mut RandomChoices<'_>) {
         let state = self.broker.core.state();
-        let (before, oldest) = (state.end(), Some(state.kv().revision()));
+        let (before, oldest) = (state.end_offset(), Some(state.kv().revision()));
         self.broker.call(RetainRequest { oldest, history_ms: None });
-        for _ in 0..source.size(4) {
+        for _ in 0..source.random_size(4) {
             self.broker.call(TrimRequest { before, reclaim_now: true });
-            self.broker.checkpoint();
-            self.broker.wait(12);
+            self.broker.write_checkpoint();
+            self.broker.advance_ticks(12);
         }
     }
 

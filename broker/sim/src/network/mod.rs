@@ -15,7 +15,7 @@ use rand_chacha::ChaCha8Rng;
 use sequor_broker::core::time::MonotonicTime;
 
 use self::uplink::{Uplink, UplinkCapacity};
-use super::random::{chance, within};
+use super::random::{chance_per_mille, random_in_range};
 
 /// Range of the bandwidth of a narrow uplink: 4 to 10 Mbit/s.
 const NARROW_BYTES_PER_SECOND: (u64, u64) = (500_000, 1_250_000);
@@ -23,7 +23,7 @@ const NARROW_BYTES_PER_SECOND: (u64, u64) = (500_000, 1_250_000);
 /// The latency and fault rates of the network. Probabilities are per mille, times in microseconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NetworkConditions {
-    pub(crate) delay_us: (u64, u64),
+    pub(crate) delay_range_us: (u64, u64),
     pub(crate) loss_per_mille: u64,
     pub(crate) duplicate_per_mille: u64,
     /// Probability that a message takes ten times as long.
@@ -35,7 +35,7 @@ pub(crate) struct NetworkConditions {
 impl NetworkConditions {
     /// A network that only delays messages.
     pub(super) const HEALTHY: Self = Self {
-        delay_us: (50, 500),
+        delay_range_us: (50, 500),
         loss_per_mille: 0,
         duplicate_per_mille: 0,
         delay_spike_per_mille: 0,
@@ -43,41 +43,42 @@ impl NetworkConditions {
     };
 
     /// Returns a random slow network without packet loss.
-    pub(super) fn slow(random: &mut ChaCha8Rng) -> Self {
-        Self { delay_us: (50, within(random, (1_000, 20_000))), ..Self::HEALTHY }
+    pub(super) fn random_slow(random: &mut ChaCha8Rng) -> Self {
+        Self { delay_range_us: (50, random_in_range(random, (1_000, 20_000))), ..Self::HEALTHY }
     }
 
     /// Returns a network with a random mix of faults.
-    pub(super) fn draw(random: &mut ChaCha8Rng) -> Self {
-        let mut sometimes = |max: u64| if chance(random, 500) { within(random, (1, max)) } else { 0 };
+    pub(super) fn random_faulty(random: &mut ChaCha8Rng) -> Self {
+        let mut sometimes =
+            |max: u64| if chance_per_mille(random, 500) { random_in_range(random, (1, max)) } else { 0 };
         Self {
             loss_per_mille: sometimes(100),
             duplicate_per_mille: sometimes(100),
             delay_spike_per_mille: sometimes(50),
-            delay_us: (50, 500 + sometimes(20_000)),
+            delay_range_us: (50, 500 + sometimes(20_000)),
             uplink: None,
         }
     }
 
     /// Returns a random network with little bandwidth, which keeps the order of each stream and loses nothing.
-    pub(super) fn narrow(random: &mut ChaCha8Rng) -> Self {
-        let bytes_per_second = within(random, NARROW_BYTES_PER_SECOND);
+    pub(super) fn random_low_bandwidth(random: &mut ChaCha8Rng) -> Self {
+        let bytes_per_second = random_in_range(random, NARROW_BYTES_PER_SECOND);
         let uplink = UplinkCapacity {
             bytes_per_second,
             queue_bytes: usize::MAX,
             reorder_per_mille: 0,
             retransmit_per_mille: 2,
         };
-        Self { uplink: Some(uplink), ..Self::slow(random) }
+        Self { uplink: Some(uplink), ..Self::random_slow(random) }
     }
 
     /// Returns these conditions with little bandwidth, short queues and reordering.
-    pub(super) fn congested(self, random: &mut ChaCha8Rng) -> Self {
+    pub(super) fn with_congestion(self, random: &mut ChaCha8Rng) -> Self {
         let uplink = UplinkCapacity {
-            bytes_per_second: within(random, NARROW_BYTES_PER_SECOND),
-            queue_bytes: within(random, (64 << 10, 2 << 20)) as usize,
-            reorder_per_mille: within(random, (0, 100)),
-            retransmit_per_mille: within(random, (0, 10)),
+            bytes_per_second: random_in_range(random, NARROW_BYTES_PER_SECOND),
+            queue_bytes: random_in_range(random, (64 << 10, 2 << 20)) as usize,
+            reorder_per_mille: random_in_range(random, (0, 100)),
+            retransmit_per_mille: random_in_range(random, (0, 10)),
         };
         Self { uplink: Some(uplink), ..self }
     }
@@ -96,48 +97,48 @@ pub(super) enum Endpoint {
 #[derive(Debug)]
 pub(super) struct SimNetwork {
     pub(super) conditions: NetworkConditions,
-    cuts: BTreeSet<(Endpoint, Endpoint)>,
+    cut_links: BTreeSet<(Endpoint, Endpoint)>,
     /// Maximum number of messages in flight from one broker to another, or `None` for no limit. Further messages are
     /// dropped, as by a full queue.
-    queue_max: Option<usize>,
-    /// Arrival times of the messages in flight between two brokers. Tracked only if `queue_max` is set.
-    in_flight: BTreeMap<(u64, u64), Vec<MonotonicTime>>,
+    in_flight_messages_max: Option<usize>,
+    /// Arrival times of the messages in flight between two brokers. Tracked only if `in_flight_messages_max` is set.
+    in_flight_arrivals: BTreeMap<(u64, u64), Vec<MonotonicTime>>,
     uplinks: BTreeMap<u64, Uplink>,
 }
 
 impl SimNetwork {
-    pub(super) fn new(conditions: NetworkConditions, queue_max: Option<usize>) -> Self {
+    pub(super) fn new(conditions: NetworkConditions, in_flight_messages_max: Option<usize>) -> Self {
         Self {
             conditions,
-            cuts: BTreeSet::new(),
-            queue_max,
-            in_flight: BTreeMap::new(),
+            cut_links: BTreeSet::new(),
+            in_flight_messages_max,
+            in_flight_arrivals: BTreeMap::new(),
             uplinks: BTreeMap::new(),
         }
     }
 
     /// Cuts the link in this direction. The other direction is a separate link.
-    pub(super) fn cut(&mut self, from: Endpoint, to: Endpoint) {
-        self.cuts.insert((from, to));
+    pub(super) fn cut_link(&mut self, from: Endpoint, to: Endpoint) {
+        self.cut_links.insert((from, to));
     }
 
     /// Repairs all links.
-    pub(super) fn heal(&mut self) {
-        self.cuts.clear();
+    pub(super) fn heal_links(&mut self) {
+        self.cut_links.clear();
     }
 
     pub(super) fn is_cut(&self, from: Endpoint, to: Endpoint) -> bool {
-        self.cuts.contains(&(from, to))
+        self.cut_links.contains(&(from, to))
     }
 
     /// Returns whether every link works without packet loss.
     #[cfg(feature = "virtual")]
     pub(super) fn is_healthy(&self) -> bool {
-        self.cuts.is_empty() && self.conditions.loss_per_mille == 0
+        self.cut_links.is_empty() && self.conditions.loss_per_mille == 0
     }
 
     /// Returns the arrival times of one datagram: none if it is dropped, two if it is duplicated.
-    pub(super) fn arrivals(
+    pub(super) fn random_arrival_times(
         &mut self,
         random: &mut ChaCha8Rng,
         now: MonotonicTime,
@@ -145,22 +146,24 @@ impl SimNetwork {
         to: u64,
     ) -> Vec<MonotonicTime> {
         let is_cut = self.is_cut(Endpoint::Broker(from), Endpoint::Broker(to));
-        if is_cut || chance(random, self.conditions.loss_per_mille) {
+        if is_cut || chance_per_mille(random, self.conditions.loss_per_mille) {
             return Vec::new();
         }
-        let mut arrivals = vec![now + self.delay(random)];
-        if chance(random, self.conditions.duplicate_per_mille) {
-            arrivals.push(now + self.delay(random));
+        let mut arrivals = vec![now + self.random_delay_us(random)];
+        if chance_per_mille(random, self.conditions.duplicate_per_mille) {
+            arrivals.push(now + self.random_delay_us(random));
         }
-        if self.queue_max.is_some() {
-            self.in_flight.entry((from, to)).or_default().extend_from_slice(&arrivals);
+        if self.in_flight_messages_max.is_some() {
+            self.in_flight_arrivals.entry((from, to)).or_default().extend_from_slice(&arrivals);
         }
         arrivals
     }
 
     /// Returns whether the queue from one broker to another is full.
-    pub(super) fn is_full(&mut self, now: MonotonicTime, from: u64, to: u64) -> bool {
-        let (Some(max), Some(queue)) = (self.queue_max, self.in_flight.get_mut(&(from, to))) else {
+    pub(super) fn is_queue_full(&mut self, now: MonotonicTime, from: u64, to: u64) -> bool {
+        let (Some(max), Some(queue)) =
+            (self.in_flight_messages_max, self.in_flight_arrivals.get_mut(&(from, to)))
+        else {
             return false;
         };
         queue.retain(|at| *at > now);
@@ -169,7 +172,7 @@ impl SimNetwork {
 
     /// Drops all messages in flight between two brokers.
     pub(super) fn drop_in_flight(&mut self, one: u64, other: u64) {
-        self.in_flight.retain(|link, _| *link != (one, other) && *link != (other, one));
+        self.in_flight_arrivals.retain(|link, _| *link != (one, other) && *link != (other, one));
         for (from, uplink) in &mut self.uplinks {
             uplink.drop_queued(|to| (*from, to) == (one, other) || (*from, to) == (other, one));
         }
@@ -183,8 +186,8 @@ impl SimNetwork {
     }
 
     /// Returns a random delay for one message, in microseconds.
-    pub(super) fn delay(&self, random: &mut ChaCha8Rng) -> u64 {
-        let delay = within(random, self.conditions.delay_us);
-        if chance(random, self.conditions.delay_spike_per_mille) { delay * 10 } else { delay }
+    pub(super) fn random_delay_us(&self, random: &mut ChaCha8Rng) -> u64 {
+        let delay = random_in_range(random, self.conditions.delay_range_us);
+        if chance_per_mille(random, self.conditions.delay_spike_per_mille) { delay * 10 } else { delay }
     }
 }

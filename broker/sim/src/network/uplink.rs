@@ -19,7 +19,7 @@ use sequor_wal::{Index, Term};
 use super::Endpoint;
 use crate::{
     brokers::cluster::machine_index,
-    random::chance,
+    random::chance_per_mille,
     world::{SimEvent, SimWorld},
 };
 
@@ -56,7 +56,7 @@ struct QueuedMessage {
 struct PeerStream {
     queue: VecDeque<QueuedMessage>,
     /// The number of the burst that this stream transmitted last.
-    last_burst: u64,
+    last_burst_number: u64,
     last_arrival: MonotonicTime,
 }
 
@@ -64,9 +64,9 @@ struct PeerStream {
 #[derive(Debug, Default)]
 pub(crate) struct Uplink {
     streams: BTreeMap<(PeerStreamKind, u64), PeerStream>,
-    bursts: u64,
+    burst_count: u64,
     /// Whether a [`SimEvent::Transmit`] is scheduled.
-    is_busy: bool,
+    is_transmit_scheduled: bool,
 }
 
 impl Uplink {
@@ -105,7 +105,7 @@ impl SimWorld {
             checker.on_append((from, to), entries, queue.iter().filter_map(|queued| queued.entries.as_ref()));
         }
         queue.push_back(QueuedMessage { unsent_bytes: bytes.len(), bytes, entries });
-        if !uplink.is_busy {
+        if !uplink.is_transmit_scheduled {
             self.transmit_burst(from);
         }
     }
@@ -115,11 +115,11 @@ impl SimWorld {
         let capacity = self.network.conditions.uplink;
         let uplink = self.network.uplinks.entry(from).or_default();
         let waiting = uplink.streams.iter_mut().filter(|(_, stream)| !stream.queue.is_empty());
-        let next = waiting.min_by_key(|((kind, _), stream)| (*kind, stream.last_burst));
-        uplink.is_busy = next.is_some();
+        let next = waiting.min_by_key(|((kind, _), stream)| (*kind, stream.last_burst_number));
+        uplink.is_transmit_scheduled = next.is_some();
         let Some((&(kind, to), stream)) = next else { return };
-        uplink.bursts += 1;
-        stream.last_burst = uplink.bursts;
+        uplink.burst_count += 1;
+        stream.last_burst_number = uplink.burst_count;
         let burst_bytes = stream.queue[0].unsent_bytes.min(BURST_BYTES);
         stream.queue[0].unsent_bytes -= burst_bytes;
         let sent = stream.queue.pop_front_if(|queued| queued.unsent_bytes == 0);
@@ -129,18 +129,19 @@ impl SimWorld {
             + capacity.map_or(0, |capacity| burst_bytes as u64 * 1_000_000 / capacity.bytes_per_second);
         self.schedule_at(sent_at, SimEvent::Transmit { broker: from });
         let retransmit_per_mille = capacity.map_or(0, |capacity| capacity.retransmit_per_mille);
-        if kind == PeerStreamKind::Urgent && chance(&mut self.random, retransmit_per_mille) {
+        if kind == PeerStreamKind::Urgent && chance_per_mille(&mut self.random, retransmit_per_mille) {
             self.coverage.record("peer stream stalled");
             last_arrival = last_arrival.max(sent_at + RETRANSMISSION_US);
         }
-        let arrival = sent_at + self.network.delay(&mut self.random);
+        let arrival = sent_at + self.network.random_delay_us(&mut self.random);
         let delivers_no_message = sent.is_none() || last_arrival > arrival + ACTIVITY_INTERVAL_US;
         if delivers_no_message && !self.network.is_cut(Endpoint::Broker(from), Endpoint::Broker(to)) {
             self.schedule_at(arrival, SimEvent::Burst { from, to });
         }
         let Some(QueuedMessage { bytes, .. }) = sent else { return };
-        for mut at in self.network.arrivals(&mut self.random, sent_at, from, to) {
-            if !chance(&mut self.random, capacity.map_or(0, |capacity| capacity.reorder_per_mille)) {
+        for mut at in self.network.random_arrival_times(&mut self.random, sent_at, from, to) {
+            if !chance_per_mille(&mut self.random, capacity.map_or(0, |capacity| capacity.reorder_per_mille))
+            {
                 at = at.max(last_arrival + 1);
                 last_arrival = at;
             } else if at < last_arrival {
@@ -153,7 +154,7 @@ impl SimWorld {
     }
 
     /// Reports the arrival of a burst to its receiver, and the acknowledgement to its sender if that is the leader.
-    pub(crate) fn handle_burst(&mut self, from: u64, to: u64) {
+    pub(crate) fn handle_burst_arrival(&mut self, from: u64, to: u64) {
         let is_acknowledged = self.core(to).is_some()
             && !self.network.is_cut(Endpoint::Broker(to), Endpoint::Broker(from))
             && self.core(from).is_some_and(|core| core.leader() == Some(BrokerId(from)));

@@ -41,7 +41,8 @@ impl SimulatedProcess {
     pub fn client_config(&self) -> Config {
         let none = PathBuf::new;
         let tls = TlsFiles { ca: none(), cert: none(), key: none() };
-        let (cluster, brokers) = self.transport.bridge.with(|world| (world.cluster(), world.members()));
+        let (cluster, brokers) =
+            self.transport.bridge.with_cluster(|world| (world.cluster(), world.members()));
         let mut config = Config::new(cluster, brokers, tls);
         config.test_transport = Some(Arc::clone(&self.transport) as _);
         config
@@ -66,15 +67,15 @@ impl SimulatedProcess {
     /// brokers close its connections. To the cluster, a process that is never thawed looks like a killed one.
     pub fn freeze(&self) {
         let mut state = self.transport.faults.state();
-        if state.current_freeze.is_some() {
+        if state.current_freeze_id.is_some() {
             return;
         }
         state.freeze_count += 1;
-        state.current_freeze = Some(state.freeze_count);
-        let (freeze, process) = (state.current_freeze, self.clone());
+        state.current_freeze_id = Some(state.freeze_count);
+        let (freeze, process) = (state.current_freeze_id, self.clone());
         tokio::spawn(async move {
             sleep(IDLE_TIMEOUT).await;
-            if process.transport.faults.state().current_freeze == freeze {
+            if process.transport.faults.state().current_freeze_id == freeze {
                 process.close(&process.blackhole_connections());
             }
         });
@@ -83,7 +84,7 @@ impl SimulatedProcess {
     /// Resumes a frozen process. Has no effect if the process is not frozen.
     pub fn thaw(&self) {
         let mut state = self.transport.faults.state();
-        state.current_freeze = None;
+        state.current_freeze_id = None;
         state.wakers.drain(..).for_each(Waker::wake);
     }
 
@@ -111,12 +112,12 @@ impl SimulatedProcess {
 
     /// Makes the current connections drop all frames, and returns their ids.
     fn blackhole_connections(&self) -> Vec<u64> {
-        mem::take(&mut self.transport.faults.state().connections)
+        mem::take(&mut self.transport.faults.state().live_connections)
     }
 
     fn close(&self, connections: &[u64]) {
         self.transport
             .bridge
-            .with(|world| connections.iter().for_each(|connection| world.close(*connection)));
+            .with_cluster(|world| connections.iter().for_each(|connection| world.close(*connection)));
     }
 }

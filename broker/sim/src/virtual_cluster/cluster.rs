@@ -58,7 +58,7 @@ impl SimulatedCluster {
     /// Returns the ids of all brokers, running or not, in ascending order from 1.
     #[must_use]
     pub fn brokers(&self) -> Vec<BrokerId> {
-        self.bridge.with(|world| world.members().iter().map(|member| member.id).collect())
+        self.bridge.with_cluster(|world| world.members().iter().map(|member| member.id).collect())
     }
 
     /// Returns the virtual time since the start of the simulation.
@@ -71,13 +71,13 @@ impl SimulatedCluster {
     /// byte between clients and brokers. Two runs of the same program with the same seed have the same checksum.
     #[must_use]
     pub fn trace(&self) -> u32 {
-        self.bridge.with(|world| world.trace())
+        self.bridge.with_cluster(|world| world.trace_checksum())
     }
 
     /// Returns the status of a broker, or `None` while it is down.
     #[must_use]
     pub fn status(&self, id: BrokerId) -> Option<BrokerStatus> {
-        self.bridge.with(|world| statuses(world).remove(&id))
+        self.bridge.with_cluster(|world| statuses(world).remove(&id))
     }
 
     /// Waits for a leader that a quorum follows, and returns its id. Ignores a paused leader, and a partitioned leader
@@ -87,7 +87,7 @@ impl SimulatedCluster {
     ///
     /// Returns [`ClusterError::Timeout`] if there is no such leader within 30 s.
     pub async fn leader(&self) -> Result<BrokerId, ClusterError> {
-        self.wait("a leader", leader).await
+        self.wait_for_state("a leader", leader).await
     }
 
     /// Waits until the statuses of the brokers satisfy `condition`, for example that one of them has applied the log up
@@ -101,7 +101,7 @@ impl SimulatedCluster {
         what: &str,
         mut condition: impl FnMut(&BTreeMap<BrokerId, BrokerStatus>) -> bool,
     ) -> Result<(), ClusterError> {
-        self.wait(what, |world| condition(&statuses(world)).then_some(())).await
+        self.wait_for_state(what, |world| condition(&statuses(world)).then_some(())).await
     }
 
     /// Kills a broker, as SIGKILL does. Everything that it has written is kept, synced or not. The broker stays down
@@ -145,7 +145,8 @@ impl SimulatedCluster {
     /// is paused.
     pub async fn terminate(&self, id: BrokerId) -> Result<(), ClusterError> {
         self.stop_broker(id, StopMode::Terminate)?;
-        self.wait(&format!("broker {id} to exit"), |world| (!world.is_running(id.0)).then_some(())).await
+        self.wait_for_state(&format!("broker {id} to exit"), |world| (!world.is_running(id.0)).then_some(()))
+            .await
     }
 
     /// Restarts a stopped broker from its disk. The broker has recovered its log when this returns.
@@ -158,7 +159,7 @@ impl SimulatedCluster {
         if self.is_running(id) {
             return Err(ClusterError::Running { id });
         }
-        self.bridge.with_checked(|world| world.start(id.0));
+        self.bridge.with_cluster_checked(|world| world.start(id.0));
         Ok(())
     }
 
@@ -170,7 +171,7 @@ impl SimulatedCluster {
     /// stopped.
     pub fn pause(&self, id: BrokerId) -> Result<(), ClusterError> {
         self.check_running(id)?;
-        self.bridge.with(|world| world.pause(id.0));
+        self.bridge.with_cluster(|world| world.pause(id.0));
         Ok(())
     }
 
@@ -182,7 +183,7 @@ impl SimulatedCluster {
     /// stopped.
     pub fn resume(&self, id: BrokerId) -> Result<(), ClusterError> {
         self.check_running(id)?;
-        self.bridge.with_checked(|world| world.resume(id.0));
+        self.bridge.with_cluster_checked(|world| world.resume(id.0));
         Ok(())
     }
 
@@ -196,11 +197,11 @@ impl SimulatedCluster {
         partitioned.iter().try_for_each(|id| self.check_exists(*id))?;
         let (inside, outside): (Vec<_>, Vec<_>) =
             self.brokers().into_iter().partition(|id| partitioned.contains(id));
-        self.bridge.with(|world| {
-            world.heal();
+        self.bridge.with_cluster(|world| {
+            world.heal_links();
             for (one, other) in inside.iter().flat_map(|one| outside.iter().map(move |other| (one, other))) {
-                world.cut(one.0, other.0);
-                world.cut(other.0, one.0);
+                world.cut_link(one.0, other.0);
+                world.cut_link(other.0, one.0);
             }
         });
         Ok(())
@@ -214,18 +215,18 @@ impl SimulatedCluster {
     pub fn cut_link(&self, from: BrokerId, to: BrokerId) -> Result<(), ClusterError> {
         self.check_exists(from)?;
         self.check_exists(to)?;
-        self.bridge.with(|world| world.cut(from.0, to.0));
+        self.bridge.with_cluster(|world| world.cut_link(from.0, to.0));
         Ok(())
     }
 
     /// Repairs all links. Raft retransmits the contents of the dropped messages.
     pub fn heal(&self) {
-        self.bridge.with(EmbeddedCluster::heal);
+        self.bridge.with_cluster(EmbeddedCluster::heal_links);
     }
 
     /// Sets the latency and fault rates of the network for all messages that are sent from now on.
     pub fn set_network_profile(&self, profile: &NetworkProfile) {
-        self.bridge.with(|world| world.set_network_conditions(profile.to_conditions()));
+        self.bridge.with_cluster(|world| world.set_network_conditions(profile.to_conditions()));
     }
 
     /// Sets whether all messages from this broker to clients are dropped. Client requests still arrive, and the broker
@@ -239,13 +240,13 @@ impl SimulatedCluster {
     /// Returns [`ClusterError::NoSuchBroker`] for an unknown id.
     pub fn drop_replies(&self, id: BrokerId, enabled: bool) -> Result<(), ClusterError> {
         self.check_exists(id)?;
-        self.bridge.with(|world| world.mute(id.0, enabled));
+        self.bridge.with_cluster(|world| world.set_muted(id.0, enabled));
         Ok(())
     }
 
     /// Breaks the connections of all clients. All messages in flight are lost. The clients reconnect automatically.
     pub fn break_connections(&self) {
-        self.bridge.with(EmbeddedCluster::break_connections);
+        self.bridge.with_cluster(EmbeddedCluster::break_connections);
     }
 
     /// Makes each write and each sync of a broker's disk take from 50 ms to 2 s, for the duration `time`.
@@ -255,7 +256,7 @@ impl SimulatedCluster {
     /// Returns [`ClusterError::NoSuchBroker`] for an unknown id.
     pub fn hang_disk(&self, id: BrokerId, time: Duration) -> Result<(), ClusterError> {
         self.check_exists(id)?;
-        self.bridge.with(|world| world.stall_disk(id.0, micros(time)));
+        self.bridge.with_cluster(|world| world.stall_disk(id.0, micros(time)));
         Ok(())
     }
 
@@ -267,7 +268,7 @@ impl SimulatedCluster {
     /// Returns [`ClusterError::NoSuchBroker`] for an unknown id.
     pub fn fill_disk(&self, id: BrokerId, is_full: bool) -> Result<(), ClusterError> {
         self.check_exists(id)?;
-        self.bridge.with(|world| world.set_disk_full(id.0, is_full));
+        self.bridge.with_cluster(|world| world.set_disk_full(id.0, is_full));
         Ok(())
     }
 
@@ -279,24 +280,24 @@ impl SimulatedCluster {
     /// Returns [`ClusterError::NoSuchBroker`] for an unknown id.
     pub fn jump_clock(&self, id: BrokerId, by: Duration) -> Result<(), ClusterError> {
         self.check_exists(id)?;
-        self.bridge.with(|world| world.jump_clock(id.0, micros(by)));
+        self.bridge.with_cluster(|world| world.jump_clock(id.0, micros(by)));
         Ok(())
     }
 
     fn stop_broker(&self, id: BrokerId, mode: StopMode) -> Result<(), ClusterError> {
         self.check_exists(id)?;
-        self.bridge.with_checked(|world| world.stop(id.0, mode));
+        self.bridge.with_cluster_checked(|world| world.stop(id.0, mode));
         Ok(())
     }
 
-    async fn wait<T>(
+    async fn wait_for_state<T>(
         &self,
         what: &str,
         check: impl FnMut(&mut EmbeddedCluster) -> Option<T>,
     ) -> Result<T, ClusterError> {
-        timeout(WAIT_TIMEOUT, self.bridge.wait(check)).await.map_err(|_| {
+        timeout(WAIT_TIMEOUT, self.bridge.wait_for_state(check)).await.map_err(|_| {
             let states: Vec<_> =
-                self.bridge.with(|world| statuses(world)).values().map(describe_status).collect();
+                self.bridge.with_cluster(|world| statuses(world)).values().map(describe_status).collect();
             let states =
                 if states.is_empty() { "no broker is running".to_owned() } else { states.join("; ") };
             ClusterError::Timeout { what: what.to_owned(), waited: WAIT_TIMEOUT, states }
@@ -312,7 +313,7 @@ impl SimulatedCluster {
     }
 
     fn is_running(&self, id: BrokerId) -> bool {
-        self.bridge.with(|world| world.is_running(id.0))
+        self.bridge.with_cluster(|world| world.is_running(id.0))
     }
 
     fn check_running(&self, id: BrokerId) -> Result<(), ClusterError> {

@@ -155,7 +155,7 @@ impl SimulationBuilder {
     /// Creates a simulation with this seed and three brokers.
     pub fn new(seed: u64) -> Self {
         let settings = EmbeddedSettings {
-            brokers: 3,
+            broker_count: 3,
             retention: RetentionPolicy::default(),
             network: NetworkProfile::default().to_conditions(),
             has_production_timers: false,
@@ -165,7 +165,7 @@ impl SimulationBuilder {
 
     /// Sets the number of brokers, from 1 to [`MEMBERS_MAX`].
     pub fn brokers(mut self, brokers: u64) -> Self {
-        self.settings.brokers = brokers;
+        self.settings.broker_count = brokers;
         self
     }
 
@@ -206,7 +206,7 @@ impl SimulationBuilder {
     {
         let Self { seed, limit, settings } = self;
         assert!(
-            (1..=MEMBERS_MAX as u64).contains(&settings.brokers),
+            (1..=MEMBERS_MAX as u64).contains(&settings.broker_count),
             "a cluster has 1 to {MEMBERS_MAX} brokers"
         );
         let mut runtime = tokio::runtime::Builder::new_current_thread();

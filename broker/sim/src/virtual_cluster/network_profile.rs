@@ -62,7 +62,7 @@ impl NetworkProfile {
     pub(super) fn to_conditions(&self) -> embedded_cluster::NetworkConditions {
         let low = micros(*self.delay.start());
         embedded_cluster::NetworkConditions {
-            delay_us: (low, micros(*self.delay.end()).max(low)),
+            delay_range_us: (low, micros(*self.delay.end()).max(low)),
             loss_per_mille: self.lost_per_mille,
             duplicate_per_mille: self.duplicated_per_mille,
             delay_spike_per_mille: self.late_per_mille,

@@ -12,14 +12,14 @@ pub(super) struct ProcessFaults(Mutex<FaultState>);
 #[derive(Debug, Default)]
 pub(super) struct FaultState {
     /// The number of the current freeze, counted from 1. `None` while the process is running.
-    pub(super) current_freeze: Option<u64>,
+    pub(super) current_freeze_id: Option<u64>,
     pub(super) freeze_count: u64,
     /// The tasks that wait for the end of the freeze.
     pub(super) wakers: Vec<Waker>,
     pub(super) is_cut_off: bool,
     pub(super) has_expired_certificate: bool,
     /// The connections that still deliver frames.
-    pub(super) connections: Vec<u64>,
+    pub(super) live_connections: Vec<u64>,
 }
 
 impl ProcessFaults {
@@ -27,9 +27,9 @@ impl ProcessFaults {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn poll_awake(&self, context: &mut Context<'_>) -> Poll<()> {
+    pub(super) fn poll_unfrozen(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut state = self.state();
-        if state.current_freeze.is_none() {
+        if state.current_freeze_id.is_none() {
             return Poll::Ready(());
         }
         state.wakers.push(context.waker().clone());
@@ -40,16 +40,16 @@ impl ProcessFaults {
     pub(super) fn add_connection(&self, connection: u64) {
         let mut state = self.state();
         if !state.is_cut_off {
-            state.connections.push(connection);
+            state.live_connections.push(connection);
         }
     }
 
     pub(super) fn remove_connection(&self, connection: u64) {
-        self.state().connections.retain(|open| *open != connection);
+        self.state().live_connections.retain(|open| *open != connection);
     }
 
     /// Returns whether a connection still delivers frames.
     pub(super) fn is_delivering(&self, connection: u64) -> bool {
-        self.state().connections.contains(&connection)
+        self.state().live_connections.contains(&connection)
     }
 }

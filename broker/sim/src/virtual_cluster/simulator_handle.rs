@@ -53,12 +53,12 @@ impl fmt::Display for SimulationFailure {
 #[derive(Debug)]
 pub(super) struct SimulationBridge {
     seed: u64,
-    start: Instant,
+    started_at: Instant,
     state: Mutex<BridgeState>,
     /// Wakes [`SimulationBridge::run`] to recompute when the next event is due.
     reschedule: Notify,
     /// Wakes the tasks that wait for a change in the world.
-    changed: Notify,
+    world_changed: Notify,
 }
 
 #[derive(Debug)]
@@ -67,7 +67,7 @@ struct BridgeState {
     /// The first invariant violation, if any.
     violation: Option<InvariantViolation>,
     /// Whether the test program has finished. Objects that are dropped afterwards do not access the simulated cluster.
-    closed: bool,
+    is_finished: bool,
 }
 
 impl SimulationBridge {
@@ -76,10 +76,10 @@ impl SimulationBridge {
         let world = EmbeddedCluster::new(seed, settings);
         Self {
             seed,
-            start: Instant::now(),
-            state: Mutex::new(BridgeState { world, violation: None, closed: false }),
+            started_at: Instant::now(),
+            state: Mutex::new(BridgeState { world, violation: None, is_finished: false }),
             reschedule: Notify::new(),
-            changed: Notify::new(),
+            world_changed: Notify::new(),
         }
     }
 
@@ -87,7 +87,7 @@ impl SimulationBridge {
     pub(super) async fn run(&self, limit: Duration) -> SimulationFailure {
         loop {
             let next = {
-                let mut state = self.catch_up();
+                let mut state = self.run_due_events();
                 if let Some(violation) = state.violation.clone() {
                     return SimulationFailure::InvariantViolated {
                         seed: self.seed,
@@ -103,44 +103,47 @@ impl SimulationBridge {
             tokio::select! {
                 biased;
                 () = self.reschedule.notified() => {}
-                () = sleep_until(self.start + next.min(limit)) => {}
+                () = sleep_until(self.started_at + next.min(limit)) => {}
             }
         }
     }
 
     /// Advances the simulated cluster to the current time, and calls `act` on it.
-    pub(super) fn with<T>(&self, act: impl FnOnce(&mut EmbeddedCluster) -> T) -> T {
-        let outcome = act(&mut self.catch_up().world);
+    pub(super) fn with_cluster<T>(&self, act: impl FnOnce(&mut EmbeddedCluster) -> T) -> T {
+        let outcome = act(&mut self.run_due_events().world);
         self.reschedule.notify_one();
         outcome
     }
 
-    /// Like [`Self::with`], for an action that may violate an invariant.
-    pub(super) fn with_checked(
+    /// Like [`Self::with_cluster`], for an action that may violate an invariant.
+    pub(super) fn with_cluster_checked(
         &self,
         act: impl FnOnce(&mut EmbeddedCluster) -> Result<(), InvariantViolation>,
     ) {
-        let mut state = self.catch_up();
+        let mut state = self.run_due_events();
         let result = act(&mut state.world);
         state.record_violation(result);
         drop(state);
         self.reschedule.notify_one();
-        self.changed.notify_waiters();
+        self.world_changed.notify_waiters();
     }
 
-    /// Like [`Self::with`], for a connection that is being dropped. Does nothing once the program has finished.
-    pub(super) fn with_if_open(&self, act: impl FnOnce(&mut EmbeddedCluster)) {
-        if !self.lock().closed {
-            self.with(act);
+    /// Like [`Self::with_cluster`], for a connection that is being dropped. Does nothing once the program has finished.
+    pub(super) fn with_cluster_if_open(&self, act: impl FnOnce(&mut EmbeddedCluster)) {
+        if !self.lock().is_finished {
+            self.with_cluster(act);
         }
     }
 
     /// Waits until `check` returns `Some` for the simulated cluster.
-    pub(super) async fn wait<T>(&self, mut check: impl FnMut(&mut EmbeddedCluster) -> Option<T>) -> T {
+    pub(super) async fn wait_for_state<T>(
+        &self,
+        mut check: impl FnMut(&mut EmbeddedCluster) -> Option<T>,
+    ) -> T {
         loop {
             // Register for the notification before checking, so that no change is missed.
-            let changed = self.changed.notified();
-            if let Some(found) = self.with(&mut check) {
+            let changed = self.world_changed.notified();
+            if let Some(found) = self.with_cluster(&mut check) {
                 return found;
             }
             changed.await;
@@ -149,18 +152,18 @@ impl SimulationBridge {
 
     /// Returns the virtual time since the start.
     pub(super) fn elapsed(&self) -> Duration {
-        self.start.elapsed()
+        self.started_at.elapsed()
     }
 
     /// Runs all due events, and returns the locked simulation state.
-    fn catch_up(&self) -> MutexGuard<'_, BridgeState> {
+    fn run_due_events(&self) -> MutexGuard<'_, BridgeState> {
         let now = MonotonicTime(u64::try_from(self.elapsed().as_micros()).unwrap_or(u64::MAX));
         let mut state = self.lock();
-        let before = state.world.events();
+        let before = state.world.event_count();
         let result = state.world.run_until(now);
         state.record_violation(result);
-        if state.world.events() > before {
-            self.changed.notify_waiters();
+        if state.world.event_count() > before {
+            self.world_changed.notify_waiters();
         }
         state
     }
@@ -191,7 +194,7 @@ impl ShutdownGuard {
 
 impl Drop for ShutdownGuard {
     fn drop(&mut self) {
-        self.0.lock().closed = true;
+        self.0.lock().is_finished = true;
         if std::thread::panicking() {
             eprintln!("the simulation panicked with seed {}", self.0.seed);
         }

@@ -33,22 +33,23 @@ impl TestTransport for SimTransport {
             subscriptions: Mutex::default(),
         });
         let sink = Box::new(SimulatorEnd { inbound, shared: Arc::clone(&shared) });
-        let connection =
-            *shared.connection.get_or_init(|| self.bridge.with(|world| world.connect(broker.0, sink)));
+        let connection = *shared
+            .connection
+            .get_or_init(|| self.bridge.with_cluster(|world| world.connect(broker.0, sink)));
         self.faults.add_connection(connection);
         Arc::new(ClientEnd { bridge: Arc::clone(&self.bridge), connection, shared })
     }
 
     fn seed(&self) -> u64 {
-        self.bridge.with(EmbeddedCluster::draw)
+        self.bridge.with_cluster(EmbeddedCluster::random_u64)
     }
 
     fn wall_clock_ms(&self) -> i64 {
-        i64::try_from(self.bridge.with(|world| world.wall_ms())).unwrap_or(i64::MAX)
+        i64::try_from(self.bridge.with_cluster(|world| world.wall_ms())).unwrap_or(i64::MAX)
     }
 
     fn poll_awake(&self, context: &mut Context<'_>) -> Poll<()> {
-        self.faults.poll_awake(context)
+        self.faults.poll_unfrozen(context)
     }
 }
 
@@ -83,7 +84,7 @@ struct ClientEnd {
 impl TestConnection for ClientEnd {
     fn send(&self, frame: Frame) {
         if self.shared.is_delivering() {
-            self.bridge.with(|world| world.send(self.connection, frame));
+            self.bridge.with_cluster(|world| world.send(self.connection, frame));
         }
     }
 
@@ -93,18 +94,18 @@ impl TestConnection for ClientEnd {
     }
 
     fn consumed(&self, id: RequestId) {
-        self.bridge.with(|world| world.acknowledge_delivery(self.connection, id));
+        self.bridge.with_cluster(|world| world.acknowledge_delivery(self.connection, id));
     }
 
     fn unsubscribe(&self, id: RequestId) {
         if self.shared.subscriptions().remove(&id).is_some() {
-            self.bridge.with_if_open(|world| world.unsubscribe(self.connection, id));
+            self.bridge.with_cluster_if_open(|world| world.unsubscribe(self.connection, id));
         }
     }
 
     fn close(&self) {
         self.shared.faults.remove_connection(self.connection);
-        self.bridge.with_if_open(|world| world.close(self.connection));
+        self.bridge.with_cluster_if_open(|world| world.close(self.connection));
     }
 }
 

@@ -37,36 +37,36 @@ pub(in crate::core) enum ChainKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::core) struct ChainedBatch {
     /// The offset of the first record, as the chain counts it.
-    pub(in crate::core) first: Offset,
+    pub(in crate::core) first_offset: Offset,
     pub(in crate::core) position: BatchPosition,
     pub(in crate::core) batch: Batch,
     /// The location that holds this copy of the batch, without the batches after it.
     location: BatchLocation,
     /// The prefix and the batch, as stored.
-    pub(in crate::core) stored: Bytes,
-    previous: Option<BatchLocation>,
+    pub(in crate::core) encoded: Bytes,
+    previous_location: Option<BatchLocation>,
 }
 
 impl ChainedBatch {
     /// Describes a batch of a topic for the split of its extent.
     pub(super) fn to_extent_batch(&self) -> ExtentBatch {
         ExtentBatch {
-            start: self.first,
+            topic_offset: self.first_offset,
             log_offset: self.position.offset,
-            count: self.batch.count(),
-            bytes: self.stored.len() as u32,
-            written_ms: self.position.topic.expect("the chain is that of a topic").written_ms,
+            record_count: self.batch.record_count(),
+            bytes: self.encoded.len() as u32,
+            written_at_ms: self.position.topic.expect("the chain is that of a topic").written_ms,
             chain_end: self.location,
         }
     }
 
     /// Returns the batch as it is stored, but without its records before the topic offset `first`.
-    pub(super) fn stored_from(&self, first: Offset) -> Bytes {
-        let count = first.0.saturating_sub(self.first.0);
+    pub(super) fn encoded_from(&self, first: Offset) -> Bytes {
+        let count = first.0.saturating_sub(self.first_offset.0);
         if count == 0 {
-            return self.stored.clone();
+            return self.encoded.clone();
         }
-        let batch = self.batch.without_first(count as u32);
+        let batch = self.batch.without_first_records(count as u32);
         let batch = batch.expect("the leader has validated the records, and the last one is not trimmed");
         let topic = self.position.topic.map(|topic| TopicPosition { offset: first, ..topic });
         let position = BatchPosition { offset: self.position.offset.plus(count), topic, ..self.position };
@@ -81,30 +81,30 @@ pub(in crate::core) type ChainRead<T = Vec<ChainedBatch>> = Result<Result<T, Pre
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ChainDensity {
     /// The lowest and the highest entry of the batches.
-    entries: Option<(Index, Index)>,
+    index_bounds: Option<(Index, Index)>,
     /// The bytes that the reader may load for the batches: twice their size, and a page for each.
-    budget_bytes: u64,
+    prefetch_budget_bytes: u64,
     /// The entry and byte offset of the last batch of the previous read. Batches up to there do not count again.
-    counted_until: (Index, u32),
+    last_counted_position: (Index, u32),
 }
 
 impl ChainDensity {
-    fn entries_including(self, index: Index) -> (Index, Index) {
-        self.entries.map_or((index, index), |(lowest, highest)| (lowest.min(index), highest.max(index)))
+    fn index_bounds_including(self, index: Index) -> (Index, Index) {
+        self.index_bounds.map_or((index, index), |(lowest, highest)| (lowest.min(index), highest.max(index)))
     }
 
-    fn record(&mut self, location: BatchLocation) {
-        self.entries = Some(self.entries_including(location.index));
-        if (location.index, location.at) > self.counted_until {
-            self.budget_bytes += 2 * u64::from(location.bytes) + PAGE_BYTES;
+    fn record_batch(&mut self, location: BatchLocation) {
+        self.index_bounds = Some(self.index_bounds_including(location.index));
+        if (location.index, location.at) > self.last_counted_position {
+            self.prefetch_budget_bytes += 2 * u64::from(location.bytes) + PAGE_BYTES;
         }
     }
 
     /// Returns how many bytes to load on each side of a missing batch in the entry `index`.
-    fn window_bytes(&mut self, log: &Log, index: Index) -> u64 {
-        let (lowest, highest) = self.entries_including(index);
+    fn prefetch_window_bytes(&mut self, log: &Log, index: Index) -> u64 {
+        let (lowest, highest) = self.index_bounds_including(index);
         match log.distance_bytes(lowest, highest) {
-            Some(span) if span <= self.budget_bytes => return span.min(SCAN_READ_AHEAD_BYTES),
+            Some(span) if span <= self.prefetch_budget_bytes => return span.min(SCAN_READ_AHEAD_BYTES),
             Some(span) if span <= DENSITY_SPAN_BYTES_MAX => {}
             _ => *self = Self::default(),
         }
@@ -116,7 +116,7 @@ impl ChainDensity {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::core) struct ChainReader {
     /// The arguments of the read in progress.
-    request: Option<(ChainKind, BatchLocation, Offset)>,
+    current_read: Option<(ChainKind, BatchLocation, Offset)>,
     /// The batches that were read so far, newest first.
     batches: Vec<ChainedBatch>,
     retries: DiskReadRetries,
@@ -133,12 +133,14 @@ impl ChainReader {
         last: BatchLocation,
         from: Offset,
     ) -> ChainRead {
-        if self.request != Some((kind, last, from)) {
+        if self.current_read != Some((kind, last, from)) {
             self.end_read();
-            self.request = Some((kind, last, from));
+            self.current_read = Some((kind, last, from));
         }
-        while let Some(location) =
-            self.batches.last().map_or(Some(last), |oldest| oldest.previous.filter(|_| oldest.first > from))
+        while let Some(location) = self
+            .batches
+            .last()
+            .map_or(Some(last), |oldest| oldest.previous_location.filter(|_| oldest.first_offset > from))
         {
             // A producer's chain leads into the trimmed part of the log. A topic's extents are retained.
             if kind == ChainKind::Producer && location.index < applied.log().first_index() {
@@ -146,34 +148,38 @@ impl ChainReader {
             }
             let BatchLocation { index, at, bytes } = location;
             let part = at as usize..(at + bytes) as usize;
-            let data = match applied.replica.read_range(index, part.clone(), self.retries.blocking_policy()) {
-                Err(ReadError::NotInMemory { .. }) => {
-                    self.retries = self.retries.incremented();
-                    let window_bytes = self.density.window_bytes(applied.log(), index);
-                    let fetch = applied.log().prefetch_task(index, part);
-                    return Ok(Err(fetch.with_read_behind(window_bytes).with_read_ahead(window_bytes)));
-                }
-                data => data?,
-            };
+            let data =
+                match applied.replica.read_entry_bytes(index, part.clone(), self.retries.blocking_policy()) {
+                    Err(ReadError::NotInMemory { .. }) => {
+                        self.retries = self.retries.incremented();
+                        let window_bytes = self.density.prefetch_window_bytes(applied.log(), index);
+                        let fetch = applied.log().prefetch_task(index, part);
+                        return Ok(Err(fetch.with_read_behind(window_bytes).with_read_ahead(window_bytes)));
+                    }
+                    data => data?,
+                };
             self.retries = DiskReadRetries::default();
-            self.density.record(location);
+            self.density.record_batch(location);
             applied.budget.charge(WORK_PER_LOCATION + part.len() / 1024);
-            let batches = match decode(kind, location, data) {
+            let batches = match decode_batches(kind, location, data) {
                 Ok(batches) => batches,
                 // Reading the whole entry verifies its checksum, and so reports the corruption.
-                Err(_) => decode(kind, location, applied.log().entry(index)?.data.slice(part))
+                Err(_) => decode_batches(kind, location, applied.log().entry(index)?.data.slice(part))
                     .expect("the index points at stored batches"),
             };
             self.batches.extend(batches.into_iter().rev());
         }
         let newest_first = self.end_read().into_iter();
-        Ok(Ok(newest_first.rev().filter(|it| it.first.plus(it.batch.count().into()) > from).collect()))
+        Ok(Ok(newest_first
+            .rev()
+            .filter(|it| it.first_offset.plus(it.batch.record_count().into()) > from)
+            .collect()))
     }
 
     /// Ends the read in progress, and returns its batches, newest first.
     fn end_read(&mut self) -> Vec<ChainedBatch> {
-        if let Some((_, last, _)) = self.request.take() {
-            self.density.counted_until = (last.index, last.at);
+        if let Some((_, last, _)) = self.current_read.take() {
+            self.density.last_counted_position = (last.index, last.at);
         }
         self.retries = DiskReadRetries::default();
         std::mem::take(&mut self.batches)
@@ -186,7 +192,12 @@ impl ChainReader {
         topic: &Topic,
         extent: &Extent,
     ) -> ChainRead {
-        self.read(applied, ChainKind::Topic, extent.last(), extent.start.max(topic.first()))
+        self.read(
+            applied,
+            ChainKind::Topic,
+            extent.last_batch_location(),
+            extent.start_offset.max(topic.first_offset()),
+        )
     }
 
     /// Finds the first readable record of an extent whose log offset is at least `log_offset`. The extent must end
@@ -198,40 +209,47 @@ impl ChainReader {
         log_offset: Offset,
     ) -> ChainRead<(Offset, Offset, Index)> {
         Ok(self.read_extent(applied, topic, extent)?.map(|batches| {
-            let found =
-                batches.iter().find(|it| it.position.offset.plus(it.batch.count().into()) > log_offset);
-            let ChainedBatch { first, position, location, .. } =
+            let found = batches
+                .iter()
+                .find(|it| it.position.offset.plus(it.batch.record_count().into()) > log_offset);
+            let ChainedBatch { first_offset, position, location, .. } =
                 found.expect("the extent ends after the offset");
-            let skipped =
-                log_offset.0.saturating_sub(position.offset.0).max(topic.first().0.saturating_sub(first.0));
-            (first.plus(skipped), position.offset.plus(skipped), location.index)
+            let skipped = log_offset
+                .0
+                .saturating_sub(position.offset.0)
+                .max(topic.first_offset().0.saturating_sub(first_offset.0));
+            (first_offset.plus(skipped), position.offset.plus(skipped), location.index)
         }))
     }
 }
 
 /// Decodes and verifies the batches at a location.
-fn decode(kind: ChainKind, location: BatchLocation, mut data: Bytes) -> Result<Vec<ChainedBatch>, Rejection> {
+fn decode_batches(
+    kind: ChainKind,
+    location: BatchLocation,
+    mut data: Bytes,
+) -> Result<Vec<ChainedBatch>, Rejection> {
     let malformed = Rejection::Malformed { what: sequor_protocol::InvalidRequestPart::Batch };
     if data.len() != location.bytes as usize {
         return Err(malformed);
     }
     let mut batches = Vec::with_capacity(1);
     while !data.is_empty() {
-        let mut stored = data.clone();
+        let mut encoded = data.clone();
         let StoredBatch { position, batch, .. } = StoredBatch::take_verified(&mut data)?;
-        stored.truncate(stored.len() - data.len());
-        let (first, previous) = match (kind, position.topic) {
+        encoded.truncate(encoded.len() - data.len());
+        let (first_offset, previous_location) = match (kind, position.topic) {
             (ChainKind::Producer, _) => (position.offset, position.previous),
             (ChainKind::Topic, Some(topic)) => (topic.offset, topic.previous),
             (ChainKind::Topic, None) => return Err(malformed),
         };
         batches.push(ChainedBatch {
-            first,
+            first_offset,
             position,
             batch: Batch::parse(batch)?,
             location: BatchLocation { bytes: location.bytes - data.len() as u32, ..location },
-            stored,
-            previous,
+            encoded,
+            previous_location,
         });
     }
     Ok(batches)

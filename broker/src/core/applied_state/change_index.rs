@@ -53,7 +53,7 @@ struct CopiedRevisions {
     revisions: Range<u64>,
     index: Index,
     /// The mean size of a revision in bytes.
-    revision_bytes: u64,
+    mean_revision_bytes: u64,
 }
 
 /// The locations of the relocated changes, and the sizes of all changes.
@@ -61,53 +61,55 @@ struct CopiedRevisions {
 /// Invariant: the ranges in `copies` ascend, do not overlap, and have gaps only at compacted revisions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ChangeIndex {
-    copies: Vec<CopiedRevisions>,
+    relocated_copies: Vec<CopiedRevisions>,
     /// No readable change without a copy is in an entry before this index, even if its mark is. Never decreases.
-    originals_floor: Index,
+    min_original_index: Index,
     original_bytes: ByteCounter,
 }
 
 impl ChangeIndex {
     /// Records that the entry at `index` has made changes of this many bytes.
-    pub(super) fn record_originals(&mut self, index: Index, bytes: usize) {
+    pub(super) fn record_original_changes(&mut self, index: Index, bytes: usize) {
         self.original_bytes.record(index, bytes);
     }
 
     /// Records a copy of `bytes` bytes in the entry at `index`. It replaces earlier copies of its revisions.
     pub(super) fn record_copy(&mut self, index: Index, copy: &RelocateChanges, bytes: usize) {
-        self.originals_floor = self.originals_floor.max(copy.scanned_index);
-        if copy.revisions.is_empty() {
+        self.min_original_index = self.min_original_index.max(copy.scanned_index);
+        if copy.writes_by_revision.is_empty() {
             return;
         }
         let start = copy.prev_revision.0 + 1;
-        let end = start + copy.revisions.len() as u64;
-        let revision_bytes = bytes.div_ceil(copy.revisions.len()) as u64;
-        let overlapping = self.position_of(start)..self.copies.partition_point(|it| it.revisions.start < end);
-        let replaced = &self.copies[overlapping.clone()];
+        let end = start + copy.writes_by_revision.len() as u64;
+        let mean_revision_bytes = bytes.div_ceil(copy.writes_by_revision.len()) as u64;
+        let overlapping = self.copy_position_of(start)
+            ..self.relocated_copies.partition_point(|it| it.revisions.start < end);
+        let replaced = &self.relocated_copies[overlapping.clone()];
         let parts = [
             replaced.first().map(|it| CopiedRevisions { revisions: it.revisions.start..start, ..*it }),
-            Some(CopiedRevisions { revisions: start..end, index, revision_bytes }),
+            Some(CopiedRevisions { revisions: start..end, index, mean_revision_bytes }),
             replaced.last().map(|it| CopiedRevisions { revisions: end..it.revisions.end, ..*it }),
         ];
-        self.copies.splice(overlapping, parts.into_iter().flatten().filter(|it| !it.revisions.is_empty()));
+        self.relocated_copies
+            .splice(overlapping, parts.into_iter().flatten().filter(|it| !it.revisions.is_empty()));
     }
 
     /// Discards what refers to entries before `index`, the new start of the log.
     pub(super) fn trim_before(&mut self, index: Index) {
-        self.copies.retain(|copy| copy.index >= index);
+        self.relocated_copies.retain(|copy| copy.index >= index);
         self.original_bytes.trim_before(index);
-        self.originals_floor = self.originals_floor.max(index);
+        self.min_original_index = self.min_original_index.max(index);
     }
 
     /// Prepares for the entry at `index`, which follows the state with the view `kv`.
-    pub(super) fn raise_floor(&mut self, kv: &KvView, index: Index) {
-        if self.first_uncopied(kv.oldest().plus(1)) > kv.revision() {
-            self.originals_floor = index;
+    pub(super) fn advance_min_original_index(&mut self, kv: &KvView, index: Index) {
+        if self.first_uncopied_revision(kv.oldest_revision().plus(1)) > kv.revision() {
+            self.min_original_index = index;
         }
     }
 
     /// Returns the entry with the newest copy of a revision, if it has one.
-    pub(super) fn copy_of(&self, revision: Revision) -> Option<Index> {
+    pub(super) fn newest_copy_index(&self, revision: Revision) -> Option<Index> {
         self.copies_from(revision)
             .next()
             .filter(|copy| copy.revisions.start <= revision.0)
@@ -115,43 +117,50 @@ impl ChangeIndex {
     }
 
     /// Returns the first revision from `from` on that has no copy at or after the entry `index`.
-    pub(super) fn first_stored_before(&self, from: Revision, index: Index) -> Revision {
+    pub(super) fn first_revision_stored_before(&self, from: Revision, index: Index) -> Revision {
         let old_copy = self.copies_from(from).find(|copy| copy.index < index);
-        old_copy.map_or_else(|| self.first_uncopied(from), |copy| from.max(Revision(copy.revisions.start)))
+        old_copy.map_or_else(
+            || self.first_uncopied_revision(from),
+            |copy| from.max(Revision(copy.revisions.start)),
+        )
     }
 
     /// Returns a lower bound on the entries with the readable changes, if there are any. `originals` is the sparse
     /// index by revision.
     pub(super) fn first_index(&self, kv: &KvView, originals: &SparseIndex) -> Option<Index> {
-        let copies = self.copies_from(kv.oldest().plus(1)).map(|copy| copy.index);
+        let copies = self.copies_from(kv.oldest_revision().plus(1)).map(|copy| copy.index);
         copies.chain(self.first_original_index(kv, originals)).min()
     }
 
     /// Iterates over the approximate sizes in bytes of the readable changes, each with its entry.
-    pub(super) fn sizes(&self, kv: &KvView, originals: &SparseIndex) -> impl Iterator<Item = (Index, u64)> {
-        let first = kv.oldest().plus(1);
+    pub(super) fn bytes_by_entry(
+        &self,
+        kv: &KvView,
+        originals: &SparseIndex,
+    ) -> impl Iterator<Item = (Index, u64)> {
+        let first = kv.oldest_revision().plus(1);
         let copies = self.copies_from(first).map(move |copy| {
-            (copy.index, (copy.revisions.end - copy.revisions.start.max(first.0)) * copy.revision_bytes)
+            (copy.index, (copy.revisions.end - copy.revisions.start.max(first.0)) * copy.mean_revision_bytes)
         });
         let first_original = self.first_original_index(kv, originals).unwrap_or(Index::MAX);
         copies.chain(self.original_bytes.iter().filter(move |(index, _)| *index >= first_original))
     }
 
     fn first_original_index(&self, kv: &KvView, originals: &SparseIndex) -> Option<Index> {
-        let first = self.first_uncopied(kv.oldest().plus(1));
-        (first <= kv.revision()).then(|| originals.index_lower_bound(first.0).max(self.originals_floor))
+        let first = self.first_uncopied_revision(kv.oldest_revision().plus(1));
+        (first <= kv.revision()).then(|| originals.index_lower_bound(first.0).max(self.min_original_index))
     }
 
-    fn first_uncopied(&self, from: Revision) -> Revision {
-        self.copies.last().map_or(from, |copy| from.max(Revision(copy.revisions.end)))
+    fn first_uncopied_revision(&self, from: Revision) -> Revision {
+        self.relocated_copies.last().map_or(from, |copy| from.max(Revision(copy.revisions.end)))
     }
 
     fn copies_from(&self, revision: Revision) -> impl Iterator<Item = &CopiedRevisions> {
-        self.copies[self.position_of(revision.0)..].iter()
+        self.relocated_copies[self.copy_position_of(revision.0)..].iter()
     }
 
-    fn position_of(&self, revision: u64) -> usize {
-        self.copies.partition_point(|copy| copy.revisions.end <= revision)
+    fn copy_position_of(&self, revision: u64) -> usize {
+        self.relocated_copies.partition_point(|copy| copy.revisions.end <= revision)
     }
 }
 
@@ -168,11 +177,11 @@ mod tests {
             let mut model = [None; 40];
             for (index, (prev, count)) in (1..).zip(copies) {
                 let revisions = vec![Vec::new(); count];
-                let copy = RelocateChanges { prev_revision: Revision(prev as u64), revisions, ..Default::default() };
+                let copy = RelocateChanges { prev_revision: Revision(prev as u64), writes_by_revision: revisions, ..Default::default() };
                 changes.record_copy(index, &copy, 100);
                 model[prev + 1..][..count].fill(Some(index));
             }
-            prop_assert!((0..40).map(|revision| changes.copy_of(Revision(revision))).eq(model));
+            prop_assert!((0..40).map(|revision| changes.newest_copy_index(Revision(revision))).eq(model));
         }
     }
 }

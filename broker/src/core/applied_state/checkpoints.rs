@@ -17,8 +17,9 @@ impl BrokerCore {
     /// # Errors
     ///
     /// Returns [`HaltReason::Log`] if the last applied entry cannot be read from the log.
-    pub fn freeze(&self) -> Result<CoreStartupState, HaltReason> {
-        self.state.freeze(self.log(), self.pins.newest().map_or(0, StatePins::first_needed_index))
+    pub fn capture_state(&self) -> Result<CoreStartupState, HaltReason> {
+        self.state
+            .capture_state(self.log(), self.pins.newest_checkpoint().map_or(0, StatePins::first_needed_index))
     }
 
     /// Returns the checkpoint of the cluster's initial state, which every data directory starts with.
@@ -33,7 +34,7 @@ impl BrokerCore {
     ///
     /// Returns [`HaltReason::Log`] if the last applied entry cannot be read from the log.
     pub fn checkpoint(&self) -> Result<Checkpoint, HaltReason> {
-        Ok(self.freeze()?.checkpoint())
+        Ok(self.capture_state()?.to_checkpoint())
     }
 
     /// Returns the retention policy that this broker applies as the leader.
@@ -47,10 +48,10 @@ impl BrokerCore {
     #[must_use]
     pub fn is_checkpoint_due(&self, newest: Index, every: u64) -> bool {
         // Wait until the last applied entry is durable, so that the log still contains it after a power failure.
-        let is_durable = self.state.index() <= self.log().durable();
+        let is_durable = self.state.applied_index() <= self.log().durable_index();
         is_durable
-            && self.state.index() > newest
-            && (self.state.index() - newest >= every
+            && self.state.applied_index() > newest
+            && (self.state.applied_index() - newest >= every
                 || self.is_checkpoint_awaited_by_peer(newest)
                 || self.retention.wants_checkpoint())
     }
@@ -58,13 +59,13 @@ impl BrokerCore {
     /// Returns whether clients wait for disk space, because the disk is full or because one has trimmed records.
     #[must_use]
     pub fn is_reclaim_urgent(&self) -> bool {
-        is_reclaim_urgent(self.applied())
+        is_reclaim_urgent(self.applied_view())
     }
 
     /// Returns an estimate of the bytes that the entries since startup have added to the size of a checkpoint.
     #[must_use]
     pub fn state_growth_bytes(&self) -> u64 {
-        self.state.growth_bytes()
+        self.state.checkpoint_growth_bytes()
     }
 
     /// Sets the resource that further checkpoints would lack if the state grew. While there is one, this broker behaves
@@ -77,9 +78,9 @@ impl BrokerCore {
     #[must_use]
     pub fn retention_status(&self) -> RetentionStatus {
         RetentionStatus {
-            pins: self.pins.report(self.applied()),
+            pins: self.pins.pins_by_holder(self.applied_view()),
             is_reclaiming: self.is_deleting_segments
-                || self.retention.is_reclaiming(self.applied())
+                || self.retention.is_reclaiming(self.applied_view())
                 || self.pins.deletable_before(self.log()).is_some(),
             has_usable_checkpoint: self.pins.has_usable_checkpoint(self.log()),
         }
@@ -92,13 +93,13 @@ impl BrokerCore {
         // Deleting held segments frees space, descriptors and mappings, but does not make the state smaller.
         let exhausted =
             self.replica.exhausted_resource().filter(|kind| *kind != SegmentResourceKind::Checkpoint);
-        self.pins.holds.update(now, is_low || exhausted.is_some());
+        self.pins.holds.expire_or_suspend(now, is_low || exhausted.is_some());
     }
 
     /// Determines the next step that frees disk space, and rolls the active segment if it is old.
     pub(in crate::core) fn plan_retention(&mut self) {
         let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget };
-        if self.retention.plan(&self.pins, applied) {
+        if self.retention.plan_next_step(&self.pins, applied) {
             self.roll_segment();
         }
     }
@@ -106,9 +107,9 @@ impl BrokerCore {
     /// Estimates when the removed records of a topic leave this broker's disk. Returns `None` for an unknown topic.
     pub(in crate::core) fn estimate_erasure(&self, now: MonotonicTime, name: &str) -> Option<TopicErasure> {
         let topic = self.state.machine().topics().get(name)?;
-        Some(erasure::estimate(
+        Some(erasure::estimate_topic_erasure(
             topic,
-            self.applied(),
+            self.applied_view(),
             self.settings.retention,
             &self.pins,
             self.replica.log_time_ms(now),
@@ -119,7 +120,13 @@ impl BrokerCore {
     /// the hold, and renews its lease of [`HOLD_LEASE_US`](crate::core::HOLD_LEASE_US). The broker still deletes held
     /// entries if they would double the size of its log, or if its disk is nearly full.
     pub fn hold_log(&mut self, now: MonotonicTime, transfer: TransferId, first_index: Index) {
-        self.pins.holds.hold(now, transfer, first_index, self.replica.log(), self.settings.retention);
+        self.pins.holds.acquire_or_renew(
+            now,
+            transfer,
+            first_index,
+            self.replica.log(),
+            self.settings.retention,
+        );
     }
 
     /// Ends the hold of a transfer, if it has one.
@@ -143,7 +150,7 @@ impl BrokerCore {
     /// [`BrokerCore::handle_segments_removed`].
     pub fn poll_segment_deletion(&mut self) -> Option<DeleteSegmentsTask> {
         let first_kept = self.pins.deletable_before(self.log()).filter(|_| self.halt.is_none())?;
-        let checkpoint = self.pins.oldest()?.clone();
+        let checkpoint = self.pins.oldest_checkpoint()?.clone();
         let bytes_before = self.log().file_bytes();
         let deletion = self.replica.log_mut().drop_segments_before(first_kept)?;
         self.is_deleting_segments = true;

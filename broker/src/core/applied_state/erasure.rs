@@ -20,24 +20,24 @@ const SEGMENTS_PER_AGE_LIMIT: u64 = 4;
 /// large relocation, for throttled checkpoints, and for the hold of a transfer.
 const DELETION_DELAY_MS: u64 = 4 * HOUR_MS;
 
-fn roll_age_ms(age_limit_ms: u64) -> u64 {
+fn segment_roll_age_ms(age_limit_ms: u64) -> u64 {
     (age_limit_ms / SEGMENTS_PER_AGE_LIMIT).max(ROLL_AGE_MS_MIN)
 }
 
 /// Returns the log time at which the active segment is to be rolled. Returns `None` if that would not help to delete
 /// any record: none was appended or removed since the last roll, or none is trimmed or will be trimmed by age.
-pub(super) fn roll_time_ms(applied: AppliedView<'_>, policy: RetentionPolicy) -> Option<u64> {
+pub(super) fn segment_roll_time_ms(applied: AppliedView<'_>, policy: RetentionPolicy) -> Option<u64> {
     let times = applied.state.record_times();
     let active =
         applied.log().segment_first_indexes().next_back().filter(|first| *first <= times.last_index())?;
-    let first_readable = applied.state.reader_pins().records;
-    let has_trimmed = applied.machine().first() > Offset(0) && first_readable > active;
-    let age_ms = if has_trimmed { ROLL_AGE_MS_MIN } else { roll_age_ms(policy.age_ms?) };
+    let first_readable = applied.state.reader_pins().first_record_index;
+    let has_trimmed = applied.machine().first_offset() > Offset(0) && first_readable > active;
+    let age_ms = if has_trimmed { ROLL_AGE_MS_MIN } else { segment_roll_age_ms(policy.age_ms?) };
     Some(times.time_ms_at(active)?.saturating_add(age_ms))
 }
 
 /// Estimates when this broker deletes the last segment with a removed record of `topic`.
-pub(super) fn estimate(
+pub(super) fn estimate_topic_erasure(
     topic: &Topic,
     applied: AppliedView<'_>,
     policy: RetentionPolicy,
@@ -45,26 +45,26 @@ pub(super) fn estimate(
     log_time_ms: u64,
 ) -> TopicErasure {
     let (log, state) = (applied.log(), applied.state);
-    if topic.removed_index() < log.first_index() {
+    if topic.last_removed_record_index() < log.first_index() {
         return TopicErasure::Done;
     }
-    let next_segment = log.segment_first_indexes().find(|first| *first > topic.removed_index());
-    let roll_ms = next_segment.map_or_else(|| roll_time_ms(applied, policy), |_| None);
+    let next_segment = log.segment_first_indexes().find(|first| *first > topic.last_removed_record_index());
+    let roll_ms = next_segment.map_or_else(|| segment_roll_time_ms(applied, policy), |_| None);
     let after = |time_ms: u64| {
         TopicErasure::Within(time_ms.saturating_sub(log_time_ms).saturating_add(DELETION_DELAY_MS))
     };
-    let first_readable = state.reader_pins().records;
-    let end_index = next_segment.unwrap_or(state.index() + 1);
+    let first_readable = state.reader_pins().first_record_index;
+    let end_index = next_segment.unwrap_or(state.applied_index() + 1);
     let is_trimmed = first_readable >= end_index;
     match policy {
-        _ if next_segment.is_some() && pins.is_blocked(applied, end_index) => TopicErasure::Blocked,
+        _ if next_segment.is_some() && pins.is_reclaim_blocked(applied, end_index) => TopicErasure::Blocked,
         // The active segment may get more records until it is rolled.
         RetentionPolicy { age_ms: Some(age_ms), .. } if !is_trimmed || next_segment.is_none() => {
             let last_write_ms = roll_ms.or_else(|| state.record_times().time_ms_at(end_index - 1));
             after(last_write_ms.unwrap_or(log_time_ms).saturating_add(age_ms))
         }
         _ if is_trimmed => after(roll_ms.unwrap_or(log_time_ms)),
-        RetentionPolicy { bytes: Some(_), .. } => TopicErasure::AfterAppends,
+        RetentionPolicy { keep_bytes: Some(_), .. } => TopicErasure::AfterAppends,
         _ => TopicErasure::AfterTrim(applied.first_offset_from(end_index)),
     }
 }

@@ -31,17 +31,17 @@ pub(super) struct HistoryScan {
     next_revision: Revision,
     /// No entry before this index made `next_revision`.
     scan_index: Index,
-    revisions: Vec<Vec<KeyWrite>>,
+    writes_by_revision: Vec<Vec<KeyWrite>>,
     values: Vec<u8>,
-    bytes: usize,
-    writes: usize,
+    collected_bytes: usize,
+    write_count: usize,
     retries: DiskReadRetries,
 }
 
 impl HistoryScan {
     /// Collects changes after the revision `oldest` that are stored before `end_index`, for a copy of at most
     /// `bytes_max` bytes or of one revision. It fills the copy from later copies too, so that small copies merge.
-    pub(super) fn step(
+    pub(super) fn collect_changes(
         &mut self,
         applied: AppliedView<'_>,
         oldest: Revision,
@@ -51,9 +51,9 @@ impl HistoryScan {
         if self.next_revision <= oldest {
             *self = Self { next_revision: oldest.plus(1), ..Self::default() };
         }
-        if self.revisions.is_empty() {
+        if self.writes_by_revision.is_empty() {
             self.next_revision =
-                applied.state.change_index().first_stored_before(self.next_revision, end_index);
+                applied.state.change_index().first_revision_stored_before(self.next_revision, end_index);
         }
         let mut scanned_bytes = 0;
         while scanned_bytes < SCAN_BYTES_MAX {
@@ -67,7 +67,7 @@ impl HistoryScan {
                 applied.effects_at(location.index(), self.retries.blocking_policy())?
             else {
                 self.retries = self.retries.incremented();
-                return Ok(HistoryStep::Paused(Some(applied.search_fetch(location.index()))));
+                return Ok(HistoryStep::Paused(Some(applied.prefetch_for_search(location.index()))));
             };
             self.retries = DiskReadRetries::default();
             scanned_bytes += bytes + SCAN_BYTES_PER_ENTRY;
@@ -78,13 +78,14 @@ impl HistoryScan {
                         continue;
                     }
                     assert_eq!(revision, self.next_revision, "the log has every readable revision");
-                    self.bytes += change.bytes();
-                    self.writes += change.written.len();
-                    if !self.revisions.is_empty() && (self.bytes > bytes_max || self.writes > ITEMS_PER_SLICE)
+                    self.collected_bytes += change.encoded_bytes();
+                    self.write_count += change.key_writes.len();
+                    if !self.writes_by_revision.is_empty()
+                        && (self.collected_bytes > bytes_max || self.write_count > ITEMS_PER_SLICE)
                     {
                         return Ok(HistoryStep::Copied(self.take_copy(self.scan_index)));
                     }
-                    self.revisions.push(change.written.to_vec());
+                    self.writes_by_revision.push(change.key_writes.to_vec());
                     self.values.extend_from_slice(&change.values);
                     self.next_revision = revision.plus(1);
                 }
@@ -99,8 +100,14 @@ impl HistoryScan {
     fn take_copy(&mut self, scanned_index: Index) -> RelocateChanges {
         let empty =
             Self { next_revision: self.next_revision, scan_index: self.scan_index, ..Self::default() };
-        let Self { revisions, values, .. } = std::mem::replace(self, empty);
-        let prev_revision = Revision(self.next_revision.0 - 1 - revisions.len() as u64);
-        RelocateChanges { prev_revision, revisions, scanned_index, values: values.into(), values_at: 0 }
+        let Self { writes_by_revision, values, .. } = std::mem::replace(self, empty);
+        let prev_revision = Revision(self.next_revision.0 - 1 - writes_by_revision.len() as u64);
+        RelocateChanges {
+            prev_revision,
+            writes_by_revision,
+            scanned_index,
+            values: values.into(),
+            values_byte_offset: 0,
+        }
     }
 }

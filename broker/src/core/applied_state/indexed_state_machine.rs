@@ -41,32 +41,32 @@ const LOG_BYTES_PER_INDEX_BYTE: usize = 1024;
 #[derive(Debug)]
 pub(in crate::core) struct AppliedState {
     machine: StateMachine,
-    index: Index,
+    applied_index: Index,
     indexes: LogIndexes,
     /// The latest state hashes, each with its index.
-    hashes: Vec<StateHash>,
+    recent_hashes: Vec<StateHash>,
     /// The checkpoint that last allowed segments to be deleted. Older states may need deleted entries.
-    trimmed_by: Option<StatePins>,
+    last_trim_pins: Option<StatePins>,
     /// An estimate of the bytes that the entries since startup have added to a checkpoint. It ignores what they freed.
-    growth_bytes: u64,
+    checkpoint_growth_bytes: u64,
     /// The highest feature level that this broker supports.
-    supported_level: u16,
+    supported_feature_level: u16,
 }
 
 impl AppliedState {
     /// Creates the applied state from `start`, for a log that starts at index `first`.
     pub(in crate::core) fn new(start: CoreStartupState, first: Index, known_level: u16) -> Self {
-        let index = start.index();
+        let applied_index = start.last_index();
         let CoreStartupState { state: machine, mut indexes, .. } = start;
         indexes.trim_before(first);
         Self {
             machine,
-            index,
+            applied_index,
             indexes,
-            hashes: Vec::new(),
-            trimmed_by: None,
-            growth_bytes: 0,
-            supported_level: known_level,
+            recent_hashes: Vec::new(),
+            last_trim_pins: None,
+            checkpoint_growth_bytes: 0,
+            supported_feature_level: known_level,
         }
     }
 
@@ -76,8 +76,8 @@ impl AppliedState {
     }
 
     /// Returns the index of the last applied entry.
-    pub(in crate::core) fn index(&self) -> Index {
-        self.index
+    pub(in crate::core) fn applied_index(&self) -> Index {
+        self.applied_index
     }
 
     pub(in crate::core) fn offset_index(&self) -> &SparseIndex {
@@ -96,16 +96,16 @@ impl AppliedState {
         &self.indexes.changes
     }
 
-    pub(super) fn growth_bytes(&self) -> u64 {
-        self.growth_bytes
+    pub(super) fn checkpoint_growth_bytes(&self) -> u64 {
+        self.checkpoint_growth_bytes
     }
 
     pub(super) fn record_times(&self) -> &RecordTimes {
         &self.indexes.record_times
     }
 
-    pub(in crate::core) fn hashes(&self) -> &[StateHash] {
-        &self.hashes
+    pub(in crate::core) fn recent_hashes(&self) -> &[StateHash] {
+        &self.recent_hashes
     }
 
     /// Returns an immutable copy of the state with this broker's segment table. The copy shares memory with the state.
@@ -114,16 +114,16 @@ impl AppliedState {
     /// # Errors
     ///
     /// Returns [`HaltReason::Log`] if the last applied entry cannot be read from the log.
-    pub(in crate::core) fn freeze(
+    pub(in crate::core) fn capture_state(
         &self,
         log: &Log,
         removes_before: Index,
     ) -> Result<CoreStartupState, HaltReason> {
-        let position = log.position(self.index)?.expect("applied entries are in the log");
+        let last_entry = log.entry_id(self.applied_index)?.expect("applied entries are in the log");
 
-        let (state, segments) = (self.machine().clone(), Some(log.segment_table(self.index)));
+        let (state, segments) = (self.machine().clone(), Some(log.segment_table(self.applied_index)));
         Ok(CoreStartupState {
-            position,
+            last_entry,
             state,
             indexes: self.indexes.clone(),
             segments,
@@ -133,12 +133,12 @@ impl AppliedState {
 
     /// Returns the first entries that readers and watchers currently need.
     pub(super) fn reader_pins(&self) -> ReaderPins {
-        ReaderPins::of(&self.machine, &self.indexes, self.index)
+        ReaderPins::from_state(&self.machine, &self.indexes, self.applied_index)
     }
 
     /// Records that the log now starts at index `first`. `by` is the checkpoint that allowed the deletion.
     pub(in crate::core) fn on_log_trimmed(&mut self, first: Index, by: StatePins) {
-        self.trimmed_by = Some(by);
+        self.last_trim_pins = Some(by);
         self.indexes.trim_before(first);
     }
 
@@ -155,16 +155,16 @@ impl AppliedState {
         keys: Option<KvView>,
         on_effect: impl FnMut(&EntryEffect, &StateMachine),
     ) -> Result<(), HaltReason> {
-        assert_eq!(entry.index, self.index + 1, "entries are applied in order, each once");
+        assert_eq!(entry.index, self.applied_index + 1, "entries are applied in order, each once");
         if !entry.data.is_empty() {
             self.apply_effects(entry, keys, on_effect)?;
         }
-        self.index = entry.index;
-        if self.index.is_multiple_of(HASH_INTERVAL_ENTRIES) {
-            if self.hashes.len() == HASHES_MAX {
-                self.hashes.remove(0);
+        self.applied_index = entry.index;
+        if self.applied_index.is_multiple_of(HASH_INTERVAL_ENTRIES) {
+            if self.recent_hashes.len() == HASHES_MAX {
+                self.recent_hashes.remove(0);
             }
-            self.hashes.push(StateHash { index: self.index, hash: self.machine.hash() });
+            self.recent_hashes.push(StateHash { index: self.applied_index, hash: self.machine.hash() });
         }
         Ok(())
     }
@@ -177,17 +177,17 @@ impl AppliedState {
     ) -> Result<(), HaltReason> {
         let (index, bytes) = (*index, data.len());
         let undecodable = |cause| HaltReason::UndecodableEntry { index, cause };
-        let (end, revision) = (self.machine.end(), self.machine.kv().revision());
-        let effects = EntryEffectIter::open(data.clone()).map_err(undecodable)?;
-        let EntryDataHeader { level, log_time_ms, wall_ms } = effects.header;
-        if level > self.supported_level {
-            return Err(undecodable(EntryDecodeError::NewerLevel(level)));
+        let (end, revision) = (self.machine.end_offset(), self.machine.kv().revision());
+        let effects = EntryEffectIter::from_entry_data(data.clone()).map_err(undecodable)?;
+        let EntryDataHeader { feature_level, log_time_ms, wall_ms } = effects.header;
+        if feature_level > self.supported_feature_level {
+            return Err(undecodable(EntryDecodeError::NewerLevel(feature_level)));
         }
         if log_time_ms / MS_PER_MARK > self.machine.log_time_ms() / MS_PER_MARK {
-            self.indexes.offsets.mark_next();
-            self.indexes.revisions.mark_next();
+            self.indexes.offsets.force_next_mark();
+            self.indexes.revisions.force_next_mark();
         }
-        self.indexes.raise_floors(&self.machine, index);
+        self.indexes.advance_min_indexes(&self.machine, index);
         if !self.machine.begin_entry(index, log_time_ms, wall_ms) {
             return Err(HaltReason::LogTimeDecreased {
                 index,
@@ -213,40 +213,40 @@ impl AppliedState {
                     may_remove_records = true;
                 }
                 EntryEffect::RelocateValues(_) | EntryEffect::RelocateRecords(_) => {
-                    relocated_bytes += effect.bytes();
+                    relocated_bytes += effect.encoded_bytes();
                 }
                 EntryEffect::RelocateChanges(copy) => {
-                    relocated_bytes += effect.bytes();
-                    self.indexes.changes.record_copy(index, &copy.op, effect.bytes());
+                    relocated_bytes += effect.encoded_bytes();
+                    self.indexes.changes.record_copy(index, &copy.op, effect.encoded_bytes());
                 }
                 EntryEffect::OpenProducer(_) | EntryEffect::OpenSession(_) | EntryEffect::Annotate(_) => {
-                    growth_bytes += effect.bytes() + ITEM_BYTES;
+                    growth_bytes += effect.encoded_bytes() + ITEM_BYTES;
                 }
                 _ => {}
             }
             if let Some(change) = effect.key_changes() {
-                let bytes = change.bytes();
+                let bytes = change.encoded_bytes();
                 change_bytes += bytes;
-                growth_bytes += bytes - change.values.len() + change.written.len() * ITEM_BYTES;
+                growth_bytes += bytes - change.values.len() + change.key_writes.len() * ITEM_BYTES;
             }
         }
         growth_bytes += self.machine.topics().len().saturating_sub(topics) * TOPIC_BYTES;
-        self.growth_bytes += growth_bytes as u64;
-        self.indexes.changes.record_originals(index, change_bytes);
+        self.checkpoint_growth_bytes += growth_bytes as u64;
+        self.indexes.changes.record_original_changes(index, change_bytes);
         self.indexes.relocated_bytes.record(index, relocated_bytes);
         if let Some(keys) = keys {
-            self.machine.set_keys(keys);
+            self.machine.set_kv_view(keys);
         }
-        if may_remove_records || self.machine.end() > end {
-            self.indexes.record_times.record(log_time_ms, index, end);
+        if may_remove_records || self.machine.end_offset() > end {
+            self.indexes.record_times.record_entry(log_time_ms, index, end);
         }
-        match self.machine.end() > end {
-            true => self.indexes.offsets.record(end.0, index, bytes),
-            false => self.indexes.offsets.skip(bytes),
+        match self.machine.end_offset() > end {
+            true => self.indexes.offsets.record_entry(end.0, index, bytes),
+            false => self.indexes.offsets.skip_entry(bytes),
         }
         match self.machine.kv().revision() > revision {
-            true => self.indexes.revisions.record(revision.0 + 1, index, bytes),
-            false => self.indexes.revisions.skip(bytes),
+            true => self.indexes.revisions.record_entry(revision.0 + 1, index, bytes),
+            false => self.indexes.revisions.skip_entry(bytes),
         }
         Ok(())
     }
@@ -276,8 +276,8 @@ impl<'a> AppliedView<'a> {
 
     /// Returns the first revision whose changes can be delivered to watchers from this log.
     pub(in crate::core) fn first_watchable_revision(self) -> Revision {
-        let oldest = self.machine().kv().oldest();
-        match &self.state.trimmed_by {
+        let oldest = self.machine().kv().oldest_revision();
+        match &self.state.last_trim_pins {
             Some(needs) => needs.oldest_revision.plus(1).max(oldest),
             // The log had already been trimmed when this broker started.
             None if self.log().first_index() > 1 => oldest.plus(1),
@@ -296,7 +296,7 @@ impl<'a> AppliedView<'a> {
 
     /// Returns where to look for the change of a revision, which no entry before `scan_index` made.
     pub(in crate::core) fn locate_change(self, revision: Revision, scan_index: Index) -> ChangeLocation {
-        if let Some(index) = self.state.change_index().copy_of(revision) {
+        if let Some(index) = self.state.change_index().newest_copy_index(revision) {
             return ChangeLocation::Copy(index);
         }
         let marked = self.state.revision_index().index_lower_bound(revision.0);
@@ -305,12 +305,12 @@ impl<'a> AppliedView<'a> {
 
     /// Returns the offset of the first mark at or after the entry `index`, or else the end offset.
     pub(super) fn first_offset_from(self, index: Index) -> Offset {
-        self.state.offset_index().first_number_from(index).map_or(self.machine().end(), Offset)
+        self.state.offset_index().first_number_from(index).map_or(self.machine().end_offset(), Offset)
     }
 
     /// Returns whether entries that the state at `index` needs may have been deleted.
     pub(in crate::core) fn may_be_trimmed(self, index: Index) -> bool {
-        self.state.trimmed_by.as_ref().is_some_and(|by| index < by.applied_index)
+        self.state.last_trim_pins.as_ref().is_some_and(|by| index < by.applied_index)
     }
 
     pub(in crate::core) fn log(self) -> &'a Log {
@@ -323,33 +323,34 @@ impl<'a> AppliedView<'a> {
     }
 
     /// Returns the disk read for a search that continues at the entry `index`, up to the next mark of a sparse index.
-    pub(in crate::core) fn search_fetch(self, index: Index) -> PrefetchTask {
+    pub(in crate::core) fn prefetch_for_search(self, index: Index) -> PrefetchTask {
         self.log().prefetch_task(index, 0..usize::MAX).with_read_ahead(BYTES_PER_MARK as u64)
     }
 
     /// Returns the data of an entry, which is empty if the entry has no effects. Returns `None` if the entry is not in
     /// memory and `wait` forbids blocking.
-    pub(in crate::core) fn data_at(
+    pub(in crate::core) fn entry_data_at(
         self,
         index: Index,
         wait: ReadBlockingPolicy,
     ) -> Result<Option<Bytes>, HaltReason> {
-        match self.log().entry_with(index, wait) {
+        match self.log().entry_with_policy(index, wait) {
             Err(ReadError::NotInMemory { .. }) => Ok(None),
             entry => Ok(Some(entry?.data)),
         }
     }
 
-    /// Returns the size of an entry in bytes, and its effects in order. Returns `None` if [`Self::data_at`] does.
+    /// Returns the size of an entry in bytes, and its effects in order. Returns `None` if [`Self::entry_data_at`] does.
     pub(in crate::core) fn effects_at(
         self,
         index: Index,
         wait: ReadBlockingPolicy,
     ) -> Result<Option<(usize, impl Iterator<Item = DecodedEffect> + use<>)>, HaltReason> {
         let undecodable = move |cause| HaltReason::UndecodableEntry { index, cause };
-        let Some(data) = self.data_at(index, wait)? else { return Ok(None) };
+        let Some(data) = self.entry_data_at(index, wait)? else { return Ok(None) };
         let bytes = data.len();
-        let effects = (bytes > 0).then(|| EntryEffectIter::open(data)).transpose().map_err(undecodable)?;
+        let effects =
+            (bytes > 0).then(|| EntryEffectIter::from_entry_data(data)).transpose().map_err(undecodable)?;
         Ok(Some((bytes, effects.into_iter().flatten().map(move |effect| effect.map_err(undecodable)))))
     }
 }

@@ -34,7 +34,7 @@ const HISTORY_SECTION: u32 = 14;
 /// A state machine with its log position and indexes, from which a core can start.
 #[derive(Clone, Debug)]
 pub struct CoreStartupState {
-    pub(super) position: EntryId,
+    pub(super) last_entry: EntryId,
     pub(super) state: StateMachine,
     pub(in crate::core) indexes: LogIndexes,
     /// The table of this broker's log segments, up to about the last entry that the state includes.
@@ -61,11 +61,11 @@ impl CoreStartupState {
     /// Returns the state before a cluster's first entry.
     #[must_use]
     pub fn initial(cluster: ClusterId, genesis: &InitialClusterConfig) -> Self {
-        let position = EntryId::start(&cluster.0);
+        let last_entry = EntryId::before_first_entry(&cluster.0);
         let indexes = LogIndexes::default();
         let begins_by = Index::MAX;
         Self {
-            position,
+            last_entry,
             state: StateMachine::new(genesis),
             indexes,
             segments: None,
@@ -89,16 +89,16 @@ impl CoreStartupState {
             None => return Err(InitialConfigError::Missing { id: SPARSE_INDEXES_SECTION }.into()),
         };
         if let Some(content) = checkpoint.section(HISTORY_SECTION) {
-            (indexes.changes, indexes.records_floor) = decode_section(HISTORY_SECTION, &content)?;
+            (indexes.changes, indexes.min_record_index) = decode_section(HISTORY_SECTION, &content)?;
         }
-        let segments = SegmentTable::read(checkpoint);
+        let segments = SegmentTable::from_checkpoint(checkpoint);
         // The state needs nothing from before the log of the broker that wrote it, even if it has no mark that says so.
-        indexes.trim_before(segments.as_ref().map_or(0, |table| table.start().index + 1));
+        indexes.trim_before(segments.as_ref().map_or(0, |table| table.prev_entry().index + 1));
         let begins_by = checkpoint
             .section(LOG_START_SECTION)
             .map_or(Ok(Index::MAX), |content| decode_section(LOG_START_SECTION, &content))?;
         Ok(Self {
-            position: checkpoint.position(),
+            last_entry: checkpoint.last_entry(),
             state,
             indexes,
             segments,
@@ -109,7 +109,7 @@ impl CoreStartupState {
     /// Returns the earliest log entries that this state depends on. Scans every key and every topic.
     #[must_use]
     pub fn log_requirements(&self) -> StatePins {
-        StatePins::of(&self.state, &self.indexes, self.index())
+        StatePins::from_state(&self.state, &self.indexes, self.last_index())
     }
 
     /// Writes the state as a checkpoint, and verifies it by reading it back as startup would. Returns the state's log
@@ -128,50 +128,50 @@ impl CoreStartupState {
         priority: &IoPriority,
     ) -> Result<(StatePins, u64), SaveCheckpointError> {
         let requirements = self.log_requirements();
-        let checkpoint = self.checkpoint_with(&requirements);
+        let checkpoint = self.to_checkpoint_with_pins(&requirements);
         checkpoint.save(disk, priority)?;
-        let bytes = checkpoint.bytes();
+        let bytes = checkpoint.section_bytes();
         drop(checkpoint);
         let verify = || -> Result<Self, SaveCheckpointError> {
-            let written = Checkpoint::load(disk, self.index())?.ok_or(SaveCheckpointError::Missing)?;
+            let written = Checkpoint::load(disk, self.last_index())?.ok_or(SaveCheckpointError::Missing)?;
             Ok(Self::from_checkpoint(&written)?)
         };
         // An unverified file would displace a good checkpoint when the older ones are pruned.
-        verify().inspect_err(|_| _ = Checkpoint::remove(disk, self.index()))?;
+        verify().inspect_err(|_| _ = Checkpoint::remove(disk, self.last_index()))?;
         Ok((requirements, bytes))
     }
 
     /// Encodes the state as a checkpoint, from which a core can start later.
     #[must_use]
-    pub fn checkpoint(&self) -> Checkpoint {
-        self.checkpoint_with(&self.log_requirements())
+    pub fn to_checkpoint(&self) -> Checkpoint {
+        self.to_checkpoint_with_pins(&self.log_requirements())
     }
 
-    fn checkpoint_with(&self, requirements: &StatePins) -> Checkpoint {
+    fn to_checkpoint_with_pins(&self, requirements: &StatePins) -> Checkpoint {
         let mut sections = self.state.encode();
         sections.push(FileSection::new(SPARSE_INDEXES_SECTION, encode_section(&self.indexes)));
-        let history = (&self.indexes.changes, self.indexes.records_floor);
+        let history = (&self.indexes.changes, self.indexes.min_record_index);
         sections.push(FileSection::new(HISTORY_SECTION, encode_section(&history)));
-        let begins = self.segments.as_ref().map_or(0, |table| table.start().index + 1);
+        let begins = self.segments.as_ref().map_or(0, |table| table.prev_entry().index + 1);
         sections.push(FileSection::new(
             LOG_START_SECTION,
             encode_section(&self.log_start_upper_bound.max(requirements.first_needed_index()).max(begins)),
         ));
-        sections.extend(self.segments.as_ref().map(SegmentTable::section));
-        let EntryId { index, term, chain } = self.position;
-        Checkpoint { index, term, chain, sections }
+        sections.extend(self.segments.as_ref().map(SegmentTable::to_section));
+        let EntryId { index, term, chained_crc } = self.last_entry;
+        Checkpoint { index, term, chained_crc, sections }
     }
 
     /// Returns the position of the last entry that the state includes.
     #[must_use]
-    pub fn position(&self) -> EntryId {
-        self.position
+    pub fn last_entry(&self) -> EntryId {
+        self.last_entry
     }
 
     /// Returns the index of the last entry that the state includes.
     #[must_use]
-    pub fn index(&self) -> Index {
-        self.position.index
+    pub fn last_index(&self) -> Index {
+        self.last_entry.index
     }
 
     /// Returns the table of segments that startup need not read, if the checkpoint has one.
@@ -196,7 +196,7 @@ impl CoreStartupState {
     /// Returns whether the log contains the state's last entry, with the same term and chained checksum.
     #[must_use]
     pub fn matches_log(&self, log: &Log) -> bool {
-        log.position(self.position.index).is_ok_and(|held| held == Some(self.position))
+        log.entry_id(self.last_entry.index).is_ok_and(|held| held == Some(self.last_entry))
     }
 }
 
@@ -213,22 +213,25 @@ mod tests {
 
     #[test]
     fn a_checkpoint_that_cannot_be_read_back_is_removed() {
-        let member = Member { id: BrokerId(1), address: "broker-1:7400".into(), certificate: [1; 32] };
+        let member =
+            Member { id: BrokerId(1), address: "broker-1:7400".into(), certificate_fingerprint: [1; 32] };
         let genesis = InitialClusterConfig::new(vec![member], Default::default()).unwrap();
         let (mut start, disk) = (CoreStartupState::initial(ClusterId([7; 16]), &genesis), MemoryDisk::new());
-        start.position.index = 1;
+        start.last_entry.index = 1;
         start.save(&disk, &IoPriority::high()).unwrap();
 
         // Applying a commit twice without evaluating it counts its idempotency key twice in the hash.
         let once = Some(IdempotencyKey { id: [1; 16], until_ms: 1000 });
-        let op =
-            Commit { idempotency_key: once, ..Commit::internal(Revision(1), Vec::new(), Default::default()) };
+        let op = Commit {
+            idempotency_key: once,
+            ..Commit::new_internal(Revision(1), Vec::new(), Default::default())
+        };
         (0..2).for_each(|_| {
             _ = start
                 .state
                 .apply_unchecked(&EntryEffect::Commit(LoggedOp { op: op.clone(), assignment: () }));
         });
-        start.position.index = 2;
+        start.last_entry.index = 2;
         let error = start.save(&disk, &IoPriority::high()).unwrap_err();
         assert!(
             matches!(error, SaveCheckpointError::State(StateDecodeError::HashMismatch { .. })),

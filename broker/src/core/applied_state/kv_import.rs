@@ -33,7 +33,7 @@ pub struct ImportedKvData {
     /// The keys, without duplicates. The lease of each must be in `leases`.
     pub keys: Vec<KeyValue>,
     /// The TTL of each lease in milliseconds, by an ID in the range [`OpenSessionRequest::CLIENT_CHOSEN_IDS`].
-    pub leases: BTreeMap<ProducerId, u64>,
+    pub lease_ttls_ms: BTreeMap<ProducerId, u64>,
 }
 
 /// The imported data exceeds a limit or is invalid.
@@ -55,9 +55,9 @@ pub enum ImportError {
 }
 
 impl ImportedKvData {
-    fn check(&self) -> Result<(), ImportError> {
-        if self.leases.len() > LEASES_MAX {
-            return Err(ImportError::TooManyLeases(self.leases.len()));
+    fn validate(&self) -> Result<(), ImportError> {
+        if self.lease_ttls_ms.len() > LEASES_MAX {
+            return Err(ImportError::TooManyLeases(self.lease_ttls_ms.len()));
         }
         let mut loads = BTreeMap::new();
         let mut invalid = self.keys.iter().filter_map(|item| {
@@ -77,7 +77,7 @@ impl ImportedKvData {
                     format!("key and value have {bytes} bytes; the limit is 959 KiB")
                 }
                 _ if load > Some(LEASE_KEYS_BYTES_MAX) => "its lease has too many keys".to_owned(),
-                _ if item.lease.is_some_and(|lease| !self.leases.contains_key(&lease.into())) => {
+                _ if item.lease.is_some_and(|lease| !self.lease_ttls_ms.contains_key(&lease.into())) => {
                     "its lease is missing".to_owned()
                 }
                 _ if item.version == 0 || !(Revision(2)..=self.revision).contains(&item.modified) => {
@@ -93,7 +93,7 @@ impl ImportedKvData {
     }
 
     fn effects(&self) -> impl Iterator<Item = EntryEffect> {
-        let leases = self.leases.iter().map(|(id, ttl_ms)| {
+        let leases = self.lease_ttls_ms.iter().map(|(id, ttl_ms)| {
             let (instance, ttl_ms) = (
                 Instance(u128::from(id.0).to_be_bytes()),
                 (*ttl_ms).clamp(SESSION_TTL_MS_MIN, LEASE_TTL_MS_MAX),
@@ -112,7 +112,7 @@ impl ImportedKvData {
                 let bytes = u32::try_from(values.len()).expect("it was checked");
                 let written =
                     vec![KeyWrite::Put { key, bytes, created, version, lease: lease.map(Into::into) }];
-                let op = Commit::internal(Revision(modified.0 - 1), written, values);
+                let op = Commit::new_internal(Revision(modified.0 - 1), written, values);
                 EntryEffect::Commit(LoggedOp { op, assignment: () })
             });
         leases.chain(keys)
@@ -131,15 +131,19 @@ impl ImportedKvData {
         genesis: &InitialClusterConfig,
         now_ms: u64,
     ) -> Result<(Vec<Entry>, CoreStartupState), ImportError> {
-        self.check()?;
-        let envelope = EntryDataHeader { level: genesis.settings().level, log_time_ms: 0, wall_ms: now_ms };
+        self.validate()?;
+        let envelope = EntryDataHeader {
+            feature_level: genesis.settings().feature_level,
+            log_time_ms: 0,
+            wall_ms: now_ms,
+        };
         let (mut data, mut next, mut bytes) = (vec![Bytes::new()], Vec::new(), 0);
         for effect in self.effects() {
-            if bytes + effect.bytes() > KV_BYTES_MAX && !next.is_empty() {
+            if bytes + effect.encoded_bytes() > KV_BYTES_MAX && !next.is_empty() {
                 data.push(entry_effects::encode(envelope, &std::mem::take(&mut next)));
                 bytes = 0;
             }
-            bytes += effect.bytes();
+            bytes += effect.encoded_bytes();
             next.push(effect);
         }
         data.push(entry_effects::encode(envelope, &next));
@@ -153,16 +157,17 @@ impl ImportedKvData {
             assert!(data.len() <= ENTRY_BYTES_MAX, "no key exceeds the size of an entry");
             assert!(start.state.begin_entry(*index, 0, 0), "log time is constant");
             // An effect knows the location of its values only after it is decoded from its entry.
-            for effect in EntryEffectIter::open(data.clone()).expect("the entry was just encoded") {
+            for effect in EntryEffectIter::from_entry_data(data.clone()).expect("the entry was just encoded")
+            {
                 let effect = effect.expect("the entry was just encoded");
                 if let EntryEffect::Commit(done) = &effect {
-                    start.state.set_initial_revision(done.op.at);
+                    start.state.set_initial_revision(done.op.base_revision);
                 }
                 start.state.apply_unchecked(&effect);
             }
         }
         start.state.set_initial_revision(self.revision.max(Revision(1)));
-        let position = entries.iter().fold(start.position(), EntryId::advance);
-        Ok((entries, CoreStartupState { position, ..start }))
+        let last_entry = entries.iter().fold(start.last_entry(), EntryId::successor);
+        Ok((entries, CoreStartupState { last_entry, ..start }))
     }
 }

@@ -64,9 +64,10 @@ impl LogPins {
     /// Records a new durable checkpoint.
     pub(super) fn record_checkpoint(&mut self, checkpoint: StatePins, log_time_ms: u64) {
         debug_assert!(
-            self.newest().is_none_or(|before| before.first_needed_index() <= checkpoint.first_needed_index()),
+            self.newest_checkpoint()
+                .is_none_or(|before| before.first_needed_index() <= checkpoint.first_needed_index()),
             "a later state needs an earlier entry: {:?}, then {checkpoint:?}",
-            self.newest()
+            self.newest_checkpoint()
         );
         if self.checkpoints.len() == CHECKPOINTS_KEPT {
             self.checkpoints.pop_front();
@@ -81,47 +82,52 @@ impl LogPins {
     }
 
     /// Returns the newest checkpoint.
-    pub(super) fn newest(&self) -> Option<&StatePins> {
+    pub(super) fn newest_checkpoint(&self) -> Option<&StatePins> {
         self.checkpoints.back()
     }
 
     /// Returns the oldest checkpoint that is kept, once there are [`CHECKPOINTS_KEPT`].
-    pub(super) fn oldest(&self) -> Option<&StatePins> {
+    pub(super) fn oldest_checkpoint(&self) -> Option<&StatePins> {
         self.checkpoints.front().filter(|_| self.checkpoints.len() == CHECKPOINTS_KEPT)
     }
 
     /// Returns whether the log has all entries that the newest checkpoint needs, as a snapshot and a backup require.
     pub(super) fn has_usable_checkpoint(&self, log: &Log) -> bool {
-        self.newest().is_some_and(|newest| newest.first_needed_index() >= log.first_index())
+        self.newest_checkpoint().is_some_and(|newest| newest.first_needed_index() >= log.first_index())
     }
 
     /// Returns the lowest pin, if a segment before it can be deleted.
     pub(super) fn deletable_before(&self, log: &Log) -> Option<Index> {
         let second_segment = log.segment_first_indexes().nth(1)?;
-        let needed = Some(self.checkpoints_pin()).filter(|needed| *needed >= second_segment)?;
+        let needed = Some(self.lowest_checkpoint_pin()).filter(|needed| *needed >= second_segment)?;
         let lowest = self.holds.pins(log, needed).map(|(_, index)| index).fold(needed, Index::min);
         (lowest >= second_segment).then_some(lowest)
     }
 
     /// Returns who keeps how many bytes of segments.
-    pub(super) fn report(&self, applied: AppliedView<'_>) -> Vec<LogPin> {
+    pub(super) fn pins_by_holder(&self, applied: AppliedView<'_>) -> Vec<LogPin> {
         let log = applied.log();
-        let trimmed = bytes_before(log, applied.state.reader_pins().records);
-        let pin =
-            |holder, index, end: u64| LogPin { holder, bytes: end.saturating_sub(bytes_before(log, index)) };
+        let trimmed = deletable_bytes_before(log, applied.state.reader_pins().first_record_index);
+        let pin = |holder, index, end: u64| LogPin {
+            holder,
+            bytes: end.saturating_sub(deletable_bytes_before(log, index)),
+        };
         let mut pins = vec![LogPin { holder: LogPinHolder::Records, bytes: log.file_bytes() - trimmed }];
         let mut needed_by_state = trimmed;
-        if let Some(newest) = self.newest() {
-            if newest.first_needed_index() < newest.readers.records {
-                needed_by_state = needed_by_state.min(bytes_before(log, newest.first_needed_index()));
+        if let Some(newest) = self.newest_checkpoint() {
+            if newest.first_needed_index() < newest.readers.first_record_index {
+                needed_by_state =
+                    needed_by_state.min(deletable_bytes_before(log, newest.first_needed_index()));
             }
             pins.extend(newest.major_holders().map(|(holder, index)| pin(holder, index, trimmed)));
         }
-        pins.push(pin(LogPinHolder::Checkpoints, self.checkpoints_pin(), needed_by_state));
-        pins.extend(self.holds.pins(log, self.checkpoints_pin()).map(|(transfer, index)| match transfer {
-            TransferId::Snapshot(broker) => pin(LogPinHolder::Snapshot(broker), index, trimmed),
-            TransferId::Backup(_) => pin(LogPinHolder::Backup, index, trimmed),
-        }));
+        pins.push(pin(LogPinHolder::Checkpoints, self.lowest_checkpoint_pin(), needed_by_state));
+        pins.extend(self.holds.pins(log, self.lowest_checkpoint_pin()).map(
+            |(transfer, index)| match transfer {
+                TransferId::Snapshot(broker) => pin(LogPinHolder::Snapshot(broker), index, trimmed),
+                TransferId::Backup(_) => pin(LogPinHolder::Backup, index, trimmed),
+            },
+        ));
         pins.retain(|pin| pin.bytes > 0);
         pins
     }
@@ -129,25 +135,29 @@ impl LogPins {
     /// Returns whether a new checkpoint is the next step towards deleting a segment, or is needed for snapshots.
     pub(super) fn wants_checkpoint(&self, applied: AppliedView<'_>) -> bool {
         let log = applied.log();
-        let Some(newest) = self.newest().filter(|_| self.has_usable_checkpoint(log)) else { return true };
-        let has_moved = |from, to| bytes_before(log, from) < bytes_before(log, to);
+        let Some(newest) = self.newest_checkpoint().filter(|_| self.has_usable_checkpoint(log)) else {
+            return true;
+        };
+        let has_moved = |from, to| deletable_bytes_before(log, from) < deletable_bytes_before(log, to);
         let readers = applied.state.reader_pins();
         let reclaimable = self.reclaimable_before(readers, applied);
-        has_moved(self.checkpoints_pin(), newest.first_needed_index())
+        has_moved(self.lowest_checkpoint_pin(), newest.first_needed_index())
             || has_moved(newest.readers.first_index(), readers.first_index())
             || has_moved(self.reclaimable_before(newest.readers, applied), reclaimable)
-            || self.is_outdated(newest, applied) && has_moved(newest.first_needed_index(), reclaimable)
+            || self.is_checkpoint_outdated(newest, applied)
+                && has_moved(newest.first_needed_index(), reclaimable)
     }
 
     /// Returns whether the state may need less than the checkpoint `newest`. Only another checkpoint shows that old
     /// values were replaced, or which segments the expired records of a topic were in.
-    fn is_outdated(&self, newest: &StatePins, applied: AppliedView<'_>) -> bool {
+    fn is_checkpoint_outdated(&self, newest: &StatePins, applied: AppliedView<'_>) -> bool {
         let state = applied.machine();
         let age_ms = state.log_time_ms().saturating_sub(self.checkpoint_time_ms);
         let is_full = applied.replica.limiting_resource().is_some();
         newest.applied_index < state.last_reclaim_index()
-            || newest.applied_index < state.last_expiry_index() && (is_full || age_ms >= EXPIRY_DELAY_MS)
-            || newest.oldest_revision < state.kv().oldest() && is_full
+            || newest.applied_index < state.last_topic_expiry_index()
+                && (is_full || age_ms >= EXPIRY_DELAY_MS)
+            || newest.oldest_revision < state.kv().oldest_revision() && is_full
             || age_ms >= HOUR_MS
     }
 
@@ -155,13 +165,13 @@ impl LogPins {
     ///
     /// A relocation must free more than twice what it writes, which bounds both the write amplification and the trimmed
     /// segments that stay. On a full disk, 1.25 times is enough.
-    pub(super) fn relocation_target(&self, applied: AppliedView<'_>) -> Option<Index> {
+    pub(super) fn relocation_end_index(&self, applied: AppliedView<'_>) -> Option<Index> {
         let log = applied.log();
-        let newest = self.newest()?;
+        let newest = self.newest_checkpoint()?;
         let cost_percent = if applied.replica.limiting_resource().is_some() { 125 } else { 200 };
         let first_needed = newest.first_needed_index();
         let end = self.reclaimable_before(newest.readers, applied);
-        let mut live = newest.live_bytes.iter().peekable();
+        let mut live = newest.live_bytes_by_index.iter().peekable();
         let mut gain = 0;
         let mut best_gain = 0;
         let mut best = None;
@@ -177,25 +187,27 @@ impl LogPins {
             }
         }
         // The segments of the followers start at other entries, so they may gain from the rest of the last one.
-        best.map(
-            |boundary| {
-                if bytes_before(log, boundary) == bytes_before(log, end) { end } else { boundary }
-            },
-        )
+        best.map(|boundary| {
+            if deletable_bytes_before(log, boundary) == deletable_bytes_before(log, end) {
+                end
+            } else {
+                boundary
+            }
+        })
     }
 
     /// Returns whether live data keeps the trimmed entries before `end_index`, and is too large to be relocated.
-    pub(super) fn is_blocked(&self, applied: AppliedView<'_>, end_index: Index) -> bool {
+    pub(super) fn is_reclaim_blocked(&self, applied: AppliedView<'_>, end_index: Index) -> bool {
         let is_pinned = |newest: &StatePins| {
-            (newest.first_needed_index() + 1..=newest.readers.records).contains(&end_index)
+            (newest.first_needed_index() + 1..=newest.readers.first_record_index).contains(&end_index)
                 && newest.applied_index >= applied.machine().last_reclaim_index()
         };
-        self.newest().is_some_and(is_pinned)
-            && self.relocation_target(applied).is_none_or(|target| target < end_index)
+        self.newest_checkpoint().is_some_and(is_pinned)
+            && self.relocation_end_index(applied).is_none_or(|target| target < end_index)
     }
 
-    fn checkpoints_pin(&self) -> Index {
-        self.oldest().map_or(0, StatePins::first_needed_index)
+    fn lowest_checkpoint_pin(&self) -> Index {
+        self.oldest_checkpoint().map_or(0, StatePins::first_needed_index)
     }
 
     /// Returns the index before which the log could be deleted after a relocation.
@@ -204,20 +216,21 @@ impl LogPins {
     fn reclaimable_before(&self, readers: ReaderPins, applied: AppliedView<'_>) -> Index {
         let first_index = applied.log().first_index();
         let relocates_history = || {
-            applied.machine().first() > Offset(0) && applied.state.record_times().last_index() >= first_index
+            applied.machine().first_offset() > Offset(0)
+                && applied.state.record_times().last_index() >= first_index
                 || applied.replica.limiting_resource().is_some()
-                || self.policy.bytes.and_then(|bytes| first_index_within_size(applied, bytes))
+                || self.policy.keep_bytes.and_then(|bytes| first_index_within_size(applied, bytes))
                     > Some(first_index)
         };
-        if readers.changes < readers.records && !relocates_history() {
-            readers.changes
+        if readers.first_change_index < readers.first_record_index && !relocates_history() {
+            readers.first_change_index
         } else {
-            readers.records
+            readers.first_record_index
         }
     }
 }
 
 /// Returns the size of the segments that could be deleted if no entry before `index` were needed.
-fn bytes_before(log: &Log, index: Index) -> u64 {
+fn deletable_bytes_before(log: &Log, index: Index) -> u64 {
     log.closed_segments().take_while(|(boundary, _)| *boundary <= index).map(|(_, bytes)| bytes).sum()
 }

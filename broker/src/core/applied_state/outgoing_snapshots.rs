@@ -39,24 +39,33 @@ pub(in crate::core) type OutgoingSnapshots = BTreeMap<BrokerId, OutgoingSnapshot
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::core) struct OutgoingSnapshot {
     /// When the receiver last sent a request, a report or a new acknowledgement.
-    active_at: MonotonicTime,
+    last_activity_at: MonotonicTime,
     /// The first entry that the receiver needs.
     next_index: Index,
-    /// The receiver's Raft match index at `active_at`.
+    /// The receiver's Raft match index at `last_activity_at`.
     match_index: Index,
     /// The last reported progress, until the receiver has restarted.
     progress: Option<SnapshotProgress>,
     /// The end of the receiver's log, which a checkpoint must supersede.
-    log_end: Option<LogEnd>,
+    receiver_log_end: Option<LogEnd>,
 }
 
 impl BrokerCore {
-    /// Holds the whole log for a peer whose log ends at `log_end`. The driver calls this before it chooses a checkpoint
+    /// Holds the whole log for a peer whose log ends at `receiver_log_end`. The driver calls this before it chooses a checkpoint
     /// for that peer.
-    pub fn handle_snapshot_request(&mut self, now: MonotonicTime, peer: BrokerId, log_end: Option<LogEnd>) {
+    pub fn handle_snapshot_request(
+        &mut self,
+        now: MonotonicTime,
+        peer: BrokerId,
+        receiver_log_end: Option<LogEnd>,
+    ) {
         let match_index = self.replica.match_index(peer);
-        let transfer =
-            OutgoingSnapshot { active_at: now, match_index, log_end, ..OutgoingSnapshot::default() };
+        let transfer = OutgoingSnapshot {
+            last_activity_at: now,
+            match_index,
+            receiver_log_end,
+            ..OutgoingSnapshot::default()
+        };
         self.outgoing_snapshots.insert(peer, transfer);
         self.hold_log(now, TransferId::Snapshot(peer), 0);
     }
@@ -67,7 +76,7 @@ impl BrokerCore {
             return;
         }
         let transfer = self.outgoing_snapshots.entry(peer).or_default();
-        transfer.active_at = now;
+        transfer.last_activity_at = now;
         transfer.match_index = self.replica.match_index(peer);
         transfer.progress = Some(report.progress);
         if report.next_index > 0 {
@@ -86,20 +95,23 @@ impl BrokerCore {
             if self.is_leader() && match_index > transfer.match_index {
                 let next_index = match_index + 1;
                 transfer = OutgoingSnapshot {
-                    active_at: now,
+                    last_activity_at: now,
                     next_index,
                     match_index,
                     progress: None,
-                    log_end: None,
+                    receiver_log_end: None,
                 };
                 self.hold_log(now, TransferId::Snapshot(peer), next_index);
                 has_caught_up = self.log().segment_first_indexes().next_back() <= Some(next_index);
             }
             // A follower that has kept its log acknowledges nothing new in an idle cluster.
             has_caught_up |= self.is_leader()
-                && now.since(transfer.active_at) >= REPORT_TIMEOUT_US
+                && now.micros_since(transfer.last_activity_at) >= REPORT_TIMEOUT_US
                 && self.replica.replication_lag(now, peer) == Some(0);
-            if has_caught_up || self.is_removed_peer(peer) || now.since(transfer.active_at) >= timeout_us {
+            if has_caught_up
+                || self.is_removed_peer(peer)
+                || now.micros_since(transfer.last_activity_at) >= timeout_us
+            {
                 self.release_log(TransferId::Snapshot(peer));
             } else {
                 self.outgoing_snapshots.insert(peer, transfer);
@@ -111,8 +123,8 @@ impl BrokerCore {
     pub(crate) fn is_checkpoint_awaited_by_peer(&self, newest: Index) -> bool {
         let supersedes =
             |end: LogEnd, index| end.is_superseded_by(index, self.log().term(index).unwrap_or(0));
-        let mut ends = self.outgoing_snapshots.values().filter_map(|transfer| transfer.log_end);
-        ends.any(|end| !supersedes(end, newest) && supersedes(end, self.state.index()))
+        let mut ends = self.outgoing_snapshots.values().filter_map(|transfer| transfer.receiver_log_end);
+        ends.any(|end| !supersedes(end, newest) && supersedes(end, self.state.applied_index()))
     }
 }
 
@@ -124,7 +136,7 @@ pub(in crate::core) fn snapshot_progress(
     member: BrokerId,
 ) -> Option<SnapshotProgress> {
     let transfer = transfers.get(&member)?;
-    let is_receiving =
-        now.since(transfer.active_at) < REPORT_TIMEOUT_US && replica.replication_lag(now, member) != Some(0);
+    let is_receiving = now.micros_since(transfer.last_activity_at) < REPORT_TIMEOUT_US
+        && replica.replication_lag(now, member) != Some(0);
     transfer.progress.filter(|_| is_receiving)
 }

@@ -11,7 +11,7 @@ use super::sparse_index::MS_PER_MARK;
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct TimeMark {
     /// The log time at which the interval ends, in milliseconds.
-    end_ms: u64,
+    interval_end_ms: u64,
     index: Index,
     /// The end offset of the log before the entry.
     offset: Offset,
@@ -28,11 +28,11 @@ pub(in crate::core) struct RecordTimes {
 
 impl RecordTimes {
     /// Records that the entry at `index` appends or removes records. `offset` is the log's end offset before it.
-    pub(super) fn record(&mut self, log_time_ms: u64, index: Index, offset: Offset) {
+    pub(super) fn record_entry(&mut self, log_time_ms: u64, index: Index, offset: Offset) {
         self.last_index = index;
-        if self.marks.last().is_none_or(|mark| mark.end_ms <= log_time_ms) {
+        if self.marks.last().is_none_or(|mark| mark.interval_end_ms <= log_time_ms) {
             self.marks.push(TimeMark {
-                end_ms: (log_time_ms + 1).next_multiple_of(MS_PER_MARK),
+                interval_end_ms: (log_time_ms + 1).next_multiple_of(MS_PER_MARK),
                 index,
                 offset,
             });
@@ -46,20 +46,22 @@ impl RecordTimes {
 
     /// Returns the offset of the first record that may have been appended at or after this log time, if there is one.
     pub(super) fn first_offset_since(&self, log_time_ms: u64) -> Option<Offset> {
-        self.marks.get(self.marks.partition_point(|mark| mark.end_ms <= log_time_ms)).map(|mark| mark.offset)
+        self.marks
+            .get(self.marks.partition_point(|mark| mark.interval_end_ms <= log_time_ms))
+            .map(|mark| mark.offset)
     }
 
     /// Returns the end of the last marked interval that starts at or before the entry `index`, or else of the first.
     pub(super) fn time_ms_at(&self, index: Index) -> Option<u64> {
-        self.marks.get(self.position_of(index)).map(|mark| mark.end_ms)
+        self.marks.get(self.mark_position_of(index)).map(|mark| mark.interval_end_ms)
     }
 
     /// Discards the marks that only cover entries before `index`, the new start of the log.
     pub(super) fn trim_before(&mut self, index: Index) {
-        self.marks.drain(..self.position_of(index));
+        self.marks.drain(..self.mark_position_of(index));
     }
 
-    fn position_of(&self, index: Index) -> usize {
+    fn mark_position_of(&self, index: Index) -> usize {
         self.marks.partition_point(|mark| mark.index <= index).saturating_sub(1)
     }
 }
@@ -72,7 +74,7 @@ mod tests {
     fn records_at_the_start_of_a_trimmed_log_keep_their_time() {
         let mut times = RecordTimes::default();
         for (index, time_ms) in [(1, 0), (5, MS_PER_MARK), (6, MS_PER_MARK + 1), (9, 7 * MS_PER_MARK)] {
-            times.record(time_ms, index, Offset(10 * index));
+            times.record_entry(time_ms, index, Offset(10 * index));
         }
         times.trim_before(6);
         assert_eq!(times.time_ms_at(6), Some(2 * MS_PER_MARK));

@@ -33,7 +33,7 @@ pub(super) const ITEMS_PER_SLICE: usize = 1024;
 pub(super) struct Relocation {
     /// Everything that is stored before this index is relocated.
     end_index: Index,
-    next: Cursor,
+    cursor: Cursor,
 }
 
 /// The first item that has not been scanned yet.
@@ -51,11 +51,11 @@ pub(super) type Slice = (Vec<Operation>, Vec<PrefetchTask>);
 
 impl Relocation {
     pub(super) fn new(end_index: Index) -> Self {
-        Self { end_index, next: Cursor::Change(HistoryScan::default()) }
+        Self { end_index, cursor: Cursor::Change(HistoryScan::default()) }
     }
 
     pub(super) fn is_done(&self) -> bool {
-        matches!(self.next, Cursor::Done)
+        matches!(self.cursor, Cursor::Done)
     }
 
     /// Returns the next slice for the speculative state `head`. It has at most `bytes_max` bytes, unless its only
@@ -66,28 +66,28 @@ impl Relocation {
         head: &StateMachine,
         bytes_max: usize,
     ) -> Result<Slice, HaltReason> {
-        Ok(match std::mem::replace(&mut self.next, Cursor::LastEntry) {
-            Cursor::Change(scan) => self.next_changes(applied, head, scan, bytes_max)?,
-            Cursor::Key(from, retries) => self.next_values(applied, head, from, retries, bytes_max)?,
+        Ok(match std::mem::replace(&mut self.cursor, Cursor::LastEntry) {
+            Cursor::Change(scan) => self.next_changes_slice(applied, head, scan, bytes_max)?,
+            Cursor::Key(from, retries) => self.next_values_slice(applied, head, from, retries, bytes_max)?,
             Cursor::Extent(name, from, reader) => {
-                self.next_records(applied, head, (&name, from), reader, bytes_max)?
+                self.next_records_slice(applied, head, (&name, from), reader, bytes_max)?
             }
             Cursor::LastEntry | Cursor::Done => {
-                self.next = Cursor::Done;
+                self.cursor = Cursor::Done;
                 (vec![Operation::RelocateValues(RelocateValues::empty(true))], Vec::new())
             }
         })
     }
 
-    fn next_changes(
+    fn next_changes_slice(
         &mut self,
         applied: AppliedView<'_>,
         head: &StateMachine,
         mut scan: HistoryScan,
         bytes_max: usize,
     ) -> Result<Slice, HaltReason> {
-        let step = scan.step(applied, head.kv().oldest(), self.end_index, bytes_max)?;
-        self.next = match step {
+        let step = scan.collect_changes(applied, head.kv().oldest_revision(), self.end_index, bytes_max)?;
+        self.cursor = match step {
             HistoryStep::Finished(_) => Cursor::Key(Bytes::new(), DiskReadRetries::default()),
             HistoryStep::Paused(_) | HistoryStep::Copied(_) => Cursor::Change(scan),
         };
@@ -99,7 +99,7 @@ impl Relocation {
         })
     }
 
-    fn next_values(
+    fn next_values_slice(
         &mut self,
         applied: AppliedView<'_>,
         head: &StateMachine,
@@ -112,13 +112,15 @@ impl Relocation {
         let mut data = BytesMut::new();
         let mut next = None;
         let mut bytes = 0;
-        for (scanned, (key, version)) in head.kv().iter_oldest_from(from.clone()).enumerate() {
+        for (scanned, (key, version)) in head.kv().scan_at_oldest_revision(from.clone()).enumerate() {
             if scanned == ITEMS_PER_SLICE {
                 next = Some(key);
                 break;
             }
             let Some(version) = version else { continue };
-            let Some(location) = version.location().filter(|it| it.index < self.end_index) else { continue };
+            let Some(location) = version.location().filter(|it| it.entry_index < self.end_index) else {
+                continue;
+            };
             bytes += key.len() + location.bytes as usize;
             if !keys.is_empty() && bytes > bytes_max {
                 next = Some(key);
@@ -126,28 +128,33 @@ impl Relocation {
             }
             // Ignoring a read error here is safe, because `values` records it.
             if let Ok(value) = values.value(location) {
-                keys.push(RelocatedKey { key, modified: version.modified, bytes: location.bytes });
+                keys.push(RelocatedKey {
+                    key,
+                    mod_revision: version.mod_revision,
+                    value_bytes: location.bytes,
+                });
                 data.extend_from_slice(&value);
             }
         }
         let fetches = values.into_fetches()?;
         if !fetches.is_empty() {
-            self.next = Cursor::Key(from, retries.incremented());
+            self.cursor = Cursor::Key(from, retries.incremented());
             return Ok((Vec::new(), fetches));
         }
-        self.next = match next {
+        self.cursor = match next {
             Some(next) => Cursor::Key(next, DiskReadRetries::default()),
             None if head.topics().is_empty() => Cursor::LastEntry,
             None => Cursor::Extent(Arc::default(), Offset(0), ChainReader::default()),
         };
-        let relocate = RelocateValues { keys, frees_space: false, values: data.freeze(), values_at: 0 };
+        let relocate =
+            RelocateValues { keys, frees_space: false, values: data.freeze(), values_byte_offset: 0 };
         Ok((
             Vec::from_iter((!relocate.keys.is_empty()).then_some(Operation::RelocateValues(relocate))),
             Vec::new(),
         ))
     }
 
-    fn next_records(
+    fn next_records_slice(
         &mut self,
         applied: AppliedView<'_>,
         head: &StateMachine,
@@ -156,11 +163,11 @@ impl Relocation {
         bytes_max: usize,
     ) -> Result<Slice, ReadError> {
         let (mut operations, mut bytes, mut scanned) = (Vec::new(), 0, 0);
-        for (name, topic) in head.topics().iter_from(from_name) {
-            let from = if **name == *from_name { from } else { Offset(0) };
+        for (topic_name, topic) in head.topics().iter_from(from_name) {
+            let from = if **topic_name == *from_name { from } else { Offset(0) };
             scanned += 1;
             if scanned > ITEMS_PER_SLICE {
-                self.next = Cursor::Extent(Arc::clone(name), from, reader);
+                self.cursor = Cursor::Extent(Arc::clone(topic_name), from, reader);
                 return Ok((operations, Vec::new()));
             }
             for extent in topic.extents_from(from) {
@@ -175,19 +182,24 @@ impl Relocation {
                 let batches = match read {
                     Ok(batches) => batches
                         .iter()
-                        .map(|it| it.stored_from(topic.first()))
+                        .map(|it| it.encoded_from(topic.first_offset()))
                         .collect::<Vec<_>>()
                         .concat()
                         .into(),
                     Err(fetch) => {
-                        self.next = Cursor::Extent(Arc::clone(name), extent.start, reader);
+                        self.cursor = Cursor::Extent(Arc::clone(topic_name), extent.start_offset, reader);
                         return Ok((operations, Vec::from_iter(fetch)));
                     }
                 };
-                let (name, first) = (name.to_string(), extent.start.max(topic.first()));
-                let operation =
-                    Operation::RelocateRecords(RelocateRecords { name, first, batches, batches_at: 0 });
-                bytes += operation.bytes_max();
+                let (topic_name, first_offset) =
+                    (topic_name.to_string(), extent.start_offset.max(topic.first_offset()));
+                let operation = Operation::RelocateRecords(RelocateRecords {
+                    topic_name,
+                    first_offset,
+                    batches,
+                    batches_byte_offset: 0,
+                });
+                bytes += operation.encoded_bytes_max();
                 operations.push(operation);
             }
         }

@@ -32,8 +32,8 @@ impl Snapshot {
     /// # Errors
     ///
     /// Returns an I/O error if the directory or the log cannot be read.
-    pub fn newest_without(disk: &dyn Disk, missing: Index) -> io::Result<Option<Self>> {
-        let Some(snapshot) = Self::newest(disk)? else { return Ok(None) };
+    pub fn load_newest_without_entry(disk: &dyn Disk, missing: Index) -> io::Result<Option<Self>> {
+        let Some(snapshot) = Self::load_newest(disk)? else { return Ok(None) };
         let is_usable = missing <= snapshot.prev_entry.index
             || match find_entry(disk, missing)? {
                 EntryLookupResult::Found(_) => true,
@@ -60,7 +60,7 @@ impl Snapshot {
         identity: &BrokerIdentity,
         missing: Index,
     ) -> Result<Option<RepairFallback>, SyncError> {
-        let Ok(last) = self.decode().map(|start| start.position()) else { return Ok(None) };
+        let Ok(last) = self.decode().map(|start| start.last_entry()) else { return Ok(None) };
         let end = acknowledged_end(disk, identity)?;
         let is_trimmed = missing <= self.prev_entry.index;
         let find_last = || find_entry(disk, last.index).map_err(|error| disk_error("read", error));
@@ -71,7 +71,7 @@ impl Snapshot {
         }
         Ok(match end {
             // The entry is committed and the snapshot needs it, so the snapshot's log cannot be complete.
-            _ if !is_trimmed && end.is_none_or(|end| missing <= end.commit) => None,
+            _ if !is_trimmed && end.is_none_or(|end| missing <= end.commit_index) => None,
             Some(end) if !end.is_superseded_by(last.index, last.term) => {
                 Some(RepairFallback::AwaitCheckpoint)
             }
@@ -84,6 +84,7 @@ impl CoreStartupState {
     /// Returns the entry from which a repair rewrites the segment `file`, if no file records where that segment starts.
     #[must_use]
     pub fn entry_before_segment(&self, file: &str) -> EntryId {
-        self.segments().map_or(self.position(), |table| table.position_before(file).unwrap_or(table.last()))
+        self.segments()
+            .map_or(self.last_entry(), |table| table.entry_before_segment(file).unwrap_or(table.last_entry()))
     }
 }

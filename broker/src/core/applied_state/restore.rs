@@ -30,12 +30,12 @@ pub fn truncate_entry(entry: Entry, until: Offset) -> Result<(Option<Entry>, boo
     if entry.data.is_empty() {
         return Ok((Some(entry), false));
     }
-    let effects = EntryEffectIter::open(entry.data.clone())?;
+    let effects = EntryEffectIter::from_entry_data(entry.data.clone())?;
     let (envelope, mut kept) = (effects.header, Vec::new());
     for effect in effects {
         let effect = effect?;
         if let EntryEffect::Append(done) = &effect
-            && done.assignment.offset.plus(done.op.batch.count().into()) > until
+            && done.assignment.offset.plus(done.op.batch.record_count().into()) > until
         {
             // If the batch belongs to a transaction, also drop that transaction's earlier batches and its key changes.
             kept.truncate(transaction_start(&kept, &done.op.batch).unwrap_or(kept.len()));
@@ -52,14 +52,15 @@ pub fn truncate_entry(entry: Entry, until: Offset) -> Result<(Option<Entry>, boo
 fn transaction_start(before: &[EntryEffect], batch: &Batch) -> Option<usize> {
     let start = before.iter().rposition(|effect| !matches!(effect, EntryEffect::Append(_)))?;
     let EntryEffect::Commit(LoggedOp { op: commit, .. }) = &before[start] else { return None };
-    (commit.producer == batch.producer() && before.len() - start <= commit.batches.into()).then_some(start)
+    (commit.producer == batch.producer() && before.len() - start <= commit.batch_count.into())
+        .then_some(start)
 }
 
 /// Returns when the leader wrote an entry, in milliseconds since the Unix epoch by its wall clock. Returns `None` if
 /// the entry has no data.
 #[must_use]
-pub fn written_at(entry: &Entry) -> Option<u64> {
-    EntryEffectIter::open(entry.data.clone()).ok().map(|effects| effects.header.wall_ms)
+pub fn entry_wall_time_ms(entry: &Entry) -> Option<u64> {
+    EntryEffectIter::from_entry_data(entry.data.clone()).ok().map(|effects| effects.header.wall_ms)
 }
 
 /// Applies a whole log in memory, including the entries that a restore cuts off, to learn which records they removed.
@@ -80,23 +81,23 @@ impl FullReplay {
     /// Returns a [`HaltReason`] if the entry cannot be decoded, or if applying it gives a different result than it
     /// records.
     pub fn apply(&mut self, entry: &Entry) -> Result<(), HaltReason> {
-        if entry.index <= self.0.index() { Ok(()) } else { self.0.apply(entry, None, |_, _| {}) }
+        if entry.index <= self.0.applied_index() { Ok(()) } else { self.0.apply(entry, None, |_, _| {}) }
     }
 }
 
 impl CoreStartupState {
     /// Removes the records that were trimmed later from the log, unless a topic has kept them.
     #[must_use]
-    pub fn without_trimmed(mut self, later: &FullReplay) -> Self {
+    pub fn without_trimmed_records(mut self, later: &FullReplay) -> Self {
         self.state.apply_later_trims(later.0.machine());
         self
     }
     /// Returns this initial state with its log position moved past an empty entry. An empty entry does not change the
     /// state.
     #[must_use]
-    pub fn after_empty_entry(self, position: EntryId) -> Self {
-        assert_eq!(self.index(), 0, "only the genesis state can be repositioned");
-        Self { position, ..self }
+    pub fn after_empty_entry(self, last_entry: EntryId) -> Self {
+        assert_eq!(self.last_index(), 0, "only the genesis state can be repositioned");
+        Self { last_entry, ..self }
     }
 
     /// Returns a copy of this state with `table` as its segment table.
@@ -118,10 +119,10 @@ impl CoreStartupState {
     pub fn replay(self, log: &Log) -> Result<Self, HaltReason> {
         assert!(self.matches_log(log), "the log does not contain the last entry of the start state");
         let mut state = AppliedState::new(self, log.first_index(), FEATURE_LEVEL);
-        for index in state.index() + 1..=log.last_index() {
+        for index in state.applied_index() + 1..=log.last_index() {
             state.apply(&log.entry(index)?, None, |_, _| {})?;
         }
-        state.freeze(log, 0)
+        state.capture_state(log, 0)
     }
 
     /// Converts this state into the initial state of a new cluster with these members. `now_s` is the creation time in
@@ -135,7 +136,7 @@ impl CoreStartupState {
         self.state.reset_for_new_cluster(&genesis, now_s);
         // Force a sparse index mark for the next record, so that lookups do not scan the old log, whose revisions
         // belong to the old cluster.
-        self.indexes.offsets.mark_next();
+        self.indexes.offsets.force_next_mark();
         self.indexes.revisions = SparseIndex::default();
         self.indexes.changes = ChangeIndex::default();
         Ok(self)

@@ -18,7 +18,7 @@ use sequor_state::{
 use sequor_wal::Index;
 
 use super::{
-    erasure::roll_time_ms,
+    erasure::segment_roll_time_ms,
     indexed_state_machine::AppliedView,
     log_pins::LogPins,
     relocation::Relocation,
@@ -48,8 +48,8 @@ struct PlanInputs {
     active_segment: Option<Index>,
     oldest_revision: Revision,
     log_time_s: u64,
-    is_full: bool,
-    has_spare: bool,
+    is_disk_full: bool,
+    has_spare_segment: bool,
     leader_term: Option<u64>,
 }
 
@@ -57,17 +57,17 @@ struct PlanInputs {
 #[derive(Debug, Default)]
 pub(in crate::core) struct RetentionScheduler {
     policy: RetentionPolicy,
-    inputs: Option<PlanInputs>,
+    last_plan_inputs: Option<PlanInputs>,
     is_plan_outdated: bool,
     wants_checkpoint: bool,
     /// The log time at which the backoff of the no-op entries began, in milliseconds.
-    no_op_start_ms: Option<u64>,
+    no_op_backoff_start_ms: Option<u64>,
     relocation: Option<Relocation>,
     /// The relocation is throttled until the log has written this many bytes: its own slices, and one segment.
-    throttled_until_bytes: u64,
+    resume_at_log_bytes: u64,
     is_reading_disk: bool,
     /// The index of the last slice that this leader has proposed.
-    slice_index: Index,
+    last_slice_index: Index,
     next_slice_at: MonotonicTime,
     next_trim_check_at: MonotonicTime,
     next_trim_check_bytes: u64,
@@ -85,28 +85,30 @@ impl RetentionScheduler {
 
     /// Returns whether a checkpoint or a relocation is still to come.
     pub(super) fn is_reclaiming(&self, applied: AppliedView<'_>) -> bool {
-        self.wants_checkpoint || self.relocation.is_some() || applied.state.index() < self.slice_index
+        self.wants_checkpoint
+            || self.relocation.is_some()
+            || applied.state.applied_index() < self.last_slice_index
     }
 
-    /// Makes the next [`RetentionScheduler::plan`] evaluate the pins, because the checkpoints have changed.
+    /// Makes the next [`RetentionScheduler::plan_next_step`] evaluate the pins, because the checkpoints have changed.
     pub(super) fn handle_checkpoint(&mut self) {
         self.is_plan_outdated = true;
     }
 
     /// Determines the next step. Returns whether the active segment is to be rolled (`erasure.rs`).
-    pub(in crate::core) fn plan(&mut self, pins: &LogPins, applied: AppliedView<'_>) -> bool {
+    pub(in crate::core) fn plan_next_step(&mut self, pins: &LogPins, applied: AppliedView<'_>) -> bool {
         let state = applied.machine();
         let inputs = PlanInputs {
             reclaim_index: state.last_reclaim_index(),
-            urgent_expiry_index: applied.replica.limiting_resource().map(|_| state.last_expiry_index()),
+            urgent_expiry_index: applied.replica.limiting_resource().map(|_| state.last_topic_expiry_index()),
             active_segment: applied.log().segment_first_indexes().next_back(),
-            oldest_revision: state.kv().oldest(),
+            oldest_revision: state.kv().oldest_revision(),
             log_time_s: state.log_time_ms() / 1000,
-            is_full: applied.replica.limiting_resource().is_some(),
-            has_spare: applied.replica.has_spare_segment(),
+            is_disk_full: applied.replica.limiting_resource().is_some(),
+            has_spare_segment: applied.replica.has_spare_segment(),
             leader_term: applied.replica.is_leader().then(|| applied.replica.term()),
         };
-        let before = self.inputs.replace(inputs);
+        let before = self.last_plan_inputs.replace(inputs);
         if !std::mem::take(&mut self.is_plan_outdated) && before == Some(inputs) {
             return false;
         }
@@ -117,35 +119,36 @@ impl RetentionScheduler {
             || before.reclaim_index != inputs.reclaim_index
                 && (self.wants_checkpoint || state.is_reclaim_urgent())
         {
-            self.no_op_start_ms = Some(state.log_time_ms());
+            self.no_op_backoff_start_ms = Some(state.log_time_ms());
         }
         // Another leader may have dropped slices. On a disk that has become full, the rest may not fit.
-        if is_new_term || inputs.is_full && !before.is_full {
+        if is_new_term || inputs.is_disk_full && !before.is_disk_full {
             self.abort_relocation();
         }
         if inputs.leader_term.is_some() && self.relocation.is_none() {
             self.relocation = self.next_relocation_end(pins, applied).map(Relocation::new);
             inject_bug!(NoRelocation, self.relocation = None);
-            self.throttled_until_bytes =
+            self.resume_at_log_bytes =
                 applied.log().counters().block_bytes + applied.log().settings().segment_bytes;
         }
-        roll_time_ms(applied, self.policy).is_some_and(|roll_ms| roll_ms <= state.log_time_ms())
+        segment_roll_time_ms(applied, self.policy).is_some_and(|roll_ms| roll_ms <= state.log_time_ms())
     }
 
     /// Returns the index before which the next relocation copies the live data. On a full disk, each relocation copies
     /// only what fits into the preallocated segments, and the segments that it frees make room for the next one.
     fn next_relocation_end(&self, pins: &LogPins, applied: AppliedView<'_>) -> Option<Index> {
-        let newest = pins.newest().filter(|newest| newest.applied_index >= self.slice_index)?;
-        let target = pins.relocation_target(applied)?;
+        let newest =
+            pins.newest_checkpoint().filter(|newest| newest.applied_index >= self.last_slice_index)?;
+        let target = pins.relocation_end_index(applied)?;
         if applied.replica.limiting_resource().is_none() {
             return Some(target);
         }
         if self.wants_checkpoint {
             return None;
         }
-        let bytes_max = applied.replica.relocation_room_bytes();
+        let bytes_max = applied.replica.relocation_budget_bytes();
         let mut bytes = 0;
-        let first_excess = newest.live_bytes.range(..target).find(|(_, live)| {
+        let first_excess = newest.live_bytes_by_index.range(..target).find(|(_, live)| {
             bytes += **live;
             bytes > bytes_max
         });
@@ -156,7 +159,7 @@ impl RetentionScheduler {
     /// Ends the relocation, because a slice may be lost. A later one copies what is left.
     pub(in crate::core) fn abort_relocation(&mut self) {
         self.relocation = None;
-        self.slice_index = 0;
+        self.last_slice_index = 0;
         self.is_plan_outdated = true;
     }
 
@@ -177,11 +180,11 @@ impl RetentionScheduler {
             return Ok(vec![Operation::Trim(trim)]);
         }
         if applied.replica.limiting_resource() == Some(SegmentResourceKind::Checkpoint)
-            && let Some(operations) = complete_compaction(head.kv())
+            && let Some(operations) = final_compaction_operations(head.kv())
         {
             return Ok(operations);
         }
-        let slice = self.next_slice(now, applied, head, reads)?;
+        let slice = self.next_relocation_slice(now, applied, head, reads)?;
         if slice.is_empty() && self.is_no_op_due(applied, head, applied.replica.log_time_ms(now)) {
             return Ok(vec![Operation::RelocateValues(RelocateValues::empty(false))]);
         }
@@ -195,9 +198,10 @@ impl RetentionScheduler {
     pub(in crate::core) fn time_to_no_op_ms(&self, state: &StateMachine, log_time_ms: u64) -> Option<u64> {
         let needs_log_time = !state.sessions().is_empty()
             || state.topics().next_expiry_ms().is_some()
-            || state.first() > Offset(0)
-            || self.policy.age_ms.is_some() && state.end() > Offset(0);
-        let elapsed_ms = self.no_op_start_ms.map(|start_ms| state.log_time_ms().saturating_sub(start_ms));
+            || state.first_offset() > Offset(0)
+            || self.policy.age_ms.is_some() && state.end_offset() > Offset(0);
+        let elapsed_ms =
+            self.no_op_backoff_start_ms.map(|start_ms| state.log_time_ms().saturating_sub(start_ms));
         let backoff_ms = elapsed_ms.filter(|ms| *ms < MS_PER_MARK).map(|ms| ms.max(NO_OP_BACKOFF_MS_MIN));
         let interval_ms = backoff_ms.or(needs_log_time.then_some(MS_PER_MARK))?;
         Some((state.log_time_ms() + interval_ms).saturating_sub(log_time_ms))
@@ -208,33 +212,36 @@ impl RetentionScheduler {
         // While clients cannot write, only these entries compact old key versions, and remove them from the state.
         let frees_versions = || {
             replica.limiting_resource().is_some()
-                && replica.can_write_essentials()
-                && (head.kv().is_compaction_due(log_time_ms) && head.kv().oldest() < head.kv().revision()
+                && replica.can_write_essential_entries()
+                && (head.kv().is_compaction_due(log_time_ms)
+                    && head.kv().oldest_revision() < head.kv().revision()
                     || head.kv().has_unfreed_versions())
         };
-        applied.state.index() + 1 == replica.next_index()
+        applied.state.applied_index() + 1 == replica.next_index()
             && (self.time_to_no_op_ms(head, log_time_ms) == Some(0) || frees_versions())
     }
 
     /// Returns the operations that relocate the next slice, if one is due. Only one slice is in flight.
-    fn next_slice(
+    fn next_relocation_slice(
         &mut self,
         now: MonotonicTime,
         applied: AppliedView<'_>,
         head: &StateMachine,
         reads: &mut ReadService,
     ) -> Result<Vec<Operation>, HaltReason> {
-        let is_due =
-            now >= self.next_slice_at && !self.is_reading_disk && applied.state.index() >= self.slice_index;
+        let is_due = now >= self.next_slice_at
+            && !self.is_reading_disk
+            && applied.state.applied_index() >= self.last_slice_index;
         let Some(relocation) = self.relocation.as_mut().filter(|_| is_due) else { return Ok(Vec::new()) };
         let is_throttled =
-            !is_reclaim_urgent(applied) && applied.log().counters().block_bytes < self.throttled_until_bytes;
+            !is_reclaim_urgent(applied) && applied.log().counters().block_bytes < self.resume_at_log_bytes;
         let bytes_max = if is_throttled { SLICE_BYTES } else { 4 * SLICE_BYTES };
         let bytes_max = bytes_max.min(applied.log().settings().entry_data_bytes_max() / 8);
         let (operations, fetches) = relocation.next_slice(applied, head, bytes_max)?;
         if !operations.is_empty() {
-            self.slice_index = applied.replica.next_index();
-            self.throttled_until_bytes += operations.iter().map(Operation::bytes_max).sum::<usize>() as u64;
+            self.last_slice_index = applied.replica.next_index();
+            self.resume_at_log_bytes +=
+                operations.iter().map(Operation::encoded_bytes_max).sum::<usize>() as u64;
         }
         // A chain of batches may need a disk read for each one, so only a write or a scan starts a pause.
         if is_throttled && (!operations.is_empty() || fetches.is_empty()) {
@@ -262,13 +269,17 @@ impl RetentionScheduler {
         self.next_trim_check_at = now + TRIM_CHECK_INTERVAL_US;
         self.next_trim_check_bytes = written_bytes + TRIM_CHECK_BYTES;
         // An age limit of 0 keeps only the active segment.
-        let bytes = if self.policy.age_ms == Some(0) { Some(0) } else { self.policy.bytes };
+        let bytes = if self.policy.age_ms == Some(0) { Some(0) } else { self.policy.keep_bytes };
         let first_index = bytes.and_then(|bytes| first_index_within_size(applied, bytes));
         let by_size = first_index.map(|index| applied.first_offset_from(index));
         let since_ms =
             self.policy.age_ms.and_then(|age_ms| applied.replica.log_time_ms(now).checked_sub(age_ms));
         let by_age = since_ms.map(|since_ms| {
-            applied.state.record_times().first_offset_since(since_ms).unwrap_or(applied.machine().end())
+            applied
+                .state
+                .record_times()
+                .first_offset_since(since_ms)
+                .unwrap_or(applied.machine().end_offset())
         });
         let before = by_size.max(by_age).filter(|before| *before > head.trim_target())?;
         Some(TrimRequest { before, reclaim_now: false })
@@ -279,11 +290,11 @@ impl RetentionScheduler {
 ///
 /// A compaction keeps what its own revision has deleted, and clients cannot write a later revision while the state is
 /// too large. So the leader creates a revision that changes no key, and compacts up to that one.
-fn complete_compaction(kv: &KvView) -> Option<Vec<Operation>> {
-    (kv.oldest() == kv.revision() && kv.history_len() > 0 && !kv.has_unfreed_versions()).then(|| {
+fn final_compaction_operations(kv: &KvView) -> Option<Vec<Operation>> {
+    (kv.oldest_revision() == kv.revision() && kv.history_len() > 0 && !kv.has_unfreed_versions()).then(|| {
         let no_keys = KeyWrite::Delete { keys: KeyRange::between("-", "-"), count: 0 };
         vec![
-            Operation::Commit(Commit::internal(kv.revision(), vec![no_keys], Default::default())),
+            Operation::Commit(Commit::new_internal(kv.revision(), vec![no_keys], Default::default())),
             Operation::Retain(RetainRequest { oldest: Some(kv.revision().plus(1)), history_ms: None }),
         ]
     })
@@ -303,7 +314,8 @@ pub(super) fn first_index_within_size(applied: AppliedView<'_>, bytes: u64) -> O
     let holds_enough = |&(first, size): &(Index, u64)| {
         kept_bytes += size;
         kept_bytes
-            >= bytes.saturating_add(BYTES_PER_MARK as u64 + applied.state.relocated_bytes().since(first))
+            >= bytes
+                .saturating_add(BYTES_PER_MARK as u64 + applied.state.relocated_bytes().bytes_since(first))
     };
     applied.log().segment_sizes().rev().find(holds_enough).map(|(first, _)| first)
 }

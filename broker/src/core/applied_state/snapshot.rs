@@ -21,22 +21,22 @@ use std::{io, sync::Arc};
 use bytes::Bytes;
 use sequor_wal::{
     BrokerIdentity, Checkpoint, Disk, EntryId, EntryLookupResult, Index, LogEnd, LogSettings, RepairPlan,
-    SegmentTable, SyncError, find_entry, mark_end_lost, raise_term, snapshot_install,
+    SegmentTable, SyncError, find_entry, mark_log_end_lost, raise_term, snapshot_install,
 };
 
 pub use super::snapshot_receiver::SnapshotReceiver;
-use super::snapshot_receiver::{disk_error, save_with_table};
+use super::snapshot_receiver::{disk_error, save_with_segment_table};
 use crate::core::CoreStartupState;
 
 /// A checkpoint that is transferred from one broker to another.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     /// The index of the last entry that the checkpoint includes.
-    pub index: Index,
+    pub last_index: Index,
     /// The position of the entry just before the first log entry that the checkpoint needs.
     pub prev_entry: EntryId,
     /// The content of the checkpoint file.
-    pub content: Bytes,
+    pub checkpoint_data: Bytes,
 }
 
 /// The next step in installing a snapshot.
@@ -63,8 +63,8 @@ impl Snapshot {
     /// # Errors
     ///
     /// Returns an I/O error if the directory or the log cannot be read.
-    pub fn newest(disk: &dyn Disk) -> io::Result<Option<Self>> {
-        Self::first_usable(disk, Checkpoint::list(disk).map_err(io::Error::other)?, 0)
+    pub fn load_newest(disk: &dyn Disk) -> io::Result<Option<Self>> {
+        Self::load_first_usable(disk, Checkpoint::list(disk).map_err(io::Error::other)?, 0)
     }
 
     /// Loads the oldest checkpoint that is usable with a log that starts at index `first`, or returns `None`. Backups
@@ -73,13 +73,13 @@ impl Snapshot {
     /// # Errors
     ///
     /// Returns an I/O error if the directory or the log cannot be read.
-    pub fn oldest(disk: &dyn Disk, first: Index) -> io::Result<Option<Self>> {
+    pub fn load_oldest(disk: &dyn Disk, first: Index) -> io::Result<Option<Self>> {
         let newest_first = Checkpoint::list(disk).map_err(io::Error::other)?;
-        Self::first_usable(disk, newest_first.into_iter().rev(), first)
+        Self::load_first_usable(disk, newest_first.into_iter().rev(), first)
     }
 
     /// Loads the first of these checkpoints that is readable and needs no entry before `first`.
-    fn first_usable(
+    fn load_first_usable(
         disk: &dyn Disk,
         indexes: impl IntoIterator<Item = Index>,
         first: Index,
@@ -94,22 +94,22 @@ impl Snapshot {
         Ok(None)
     }
 
-    /// Loads the checkpoint at `index`. Returns `None` if it is corrupt, or if the log lacks entries that it needs.
-    fn load(disk: &dyn Disk, index: Index) -> io::Result<Option<Self>> {
-        let Ok(Some(content)) = Checkpoint::read_raw(disk, index) else { return Ok(None) };
-        let start = Checkpoint::decode(index, &content)
+    /// Loads the checkpoint at `last_index`. Returns `None` if it is corrupt, or if the log lacks entries that it needs.
+    fn load(disk: &dyn Disk, last_index: Index) -> io::Result<Option<Self>> {
+        let Ok(Some(checkpoint_data)) = Checkpoint::read_raw(disk, last_index) else { return Ok(None) };
+        let start = Checkpoint::decode(last_index, &checkpoint_data)
             .ok()
             .and_then(|state| CoreStartupState::from_checkpoint(&state).ok());
         let Some(start) = start else { return Ok(None) };
         let first = start.log_requirements().first_needed_index();
-        let before = match first > index {
-            true => Some(start.position()),
+        let before = match first > last_index {
+            true => Some(start.last_entry()),
             false => match find_entry(disk, first - 1)? {
                 EntryLookupResult::Found(before) => Some(before),
                 _ => None,
             },
         };
-        Ok(before.map(|before| Self { index, prev_entry: before, content }))
+        Ok(before.map(|before| Self { last_index, prev_entry: before, checkpoint_data }))
     }
 
     /// Starts installing this snapshot on a broker that has no running core. Blocks on disk I/O.
@@ -125,7 +125,7 @@ impl Snapshot {
         settings: LogSettings,
     ) -> Result<SnapshotInstallStep, SyncError> {
         let until = match self.decode() {
-            Ok(start) => start.position(),
+            Ok(start) => start.last_entry(),
             Err(reason) => return Ok(SnapshotInstallStep::Unusable(reason)),
         };
         let seek_entry = |index| find_entry(&**disk, index).map_err(|error| disk_error("read", error));
@@ -142,7 +142,7 @@ impl Snapshot {
                 return Ok(SnapshotInstallStep::Done);
             }
             if let Some(file) =
-                RepairPlan::segment_before(&**disk).map_err(|error| disk_error("list", error))?
+                RepairPlan::segment_before_first(&**disk).map_err(|error| disk_error("list", error))?
             {
                 return Ok(SnapshotInstallStep::Backfill { file });
             }
@@ -163,7 +163,7 @@ impl Snapshot {
         settings: LogSettings,
     ) -> Result<SnapshotInstallStep, SyncError> {
         match self.decode() {
-            Ok(start) => self.replace_log_until(start.position(), disk, identity, settings),
+            Ok(start) => self.replace_log_until(start.last_entry(), disk, identity, settings),
             Err(reason) => Ok(SnapshotInstallStep::Unusable(reason)),
         }
     }
@@ -185,9 +185,9 @@ impl Snapshot {
                 return Ok(SnapshotInstallStep::Unusable(reason));
             }
             // The broker will ask all members what it may have acknowledged (`lost_vote_recovery.rs`).
-            None => mark_end_lost(&**disk)?,
+            None => mark_log_end_lost(&**disk)?,
         }
-        snapshot_install::discard(disk)?;
+        snapshot_install::discard_staged_files(disk)?;
         snapshot_install::discard_log(&**disk, end.unwrap_or_default())?;
         // The cluster may have advanced to later terms while this broker was down.
         raise_term(&**disk, incarnation(identity), until.term)?;
@@ -200,7 +200,8 @@ impl Snapshot {
     ///
     /// Returns the reason if the checkpoint is invalid, or needs another part of the log than the snapshot has.
     pub fn decode(&self) -> Result<CoreStartupState, String> {
-        let checkpoint = Checkpoint::decode(self.index, &self.content).map_err(|error| error.to_string())?;
+        let checkpoint =
+            Checkpoint::decode(self.last_index, &self.checkpoint_data).map_err(|error| error.to_string())?;
         let start = CoreStartupState::from_checkpoint(&checkpoint).map_err(|error| error.to_string())?;
         match start.log_requirements().first_needed_index() == self.prev_entry.index + 1 {
             true => Ok(start),
@@ -216,13 +217,13 @@ impl Snapshot {
     /// Returns a [`SyncError`] if the checkpoint is invalid, or a file cannot be written or deleted.
     pub fn adopt_checkpoint(&self, disk: &dyn Disk, identity: &BrokerIdentity) -> Result<(), SyncError> {
         let failed = |error| disk_error("replace the checkpoints of", error);
-        let checkpoint = Checkpoint::decode(self.index, &self.content).map_err(failed)?;
-        let own =
-            SegmentTable::read(&checkpoint).filter(|table| table.incarnation() == incarnation(identity));
+        let checkpoint = Checkpoint::decode(self.last_index, &self.checkpoint_data).map_err(failed)?;
+        let own = SegmentTable::from_checkpoint(&checkpoint)
+            .filter(|table| table.incarnation() == incarnation(identity));
         let table = own.unwrap_or_else(|| SegmentTable::empty(incarnation(identity), self.prev_entry));
-        save_with_table(checkpoint, &table, disk).map_err(failed)?;
+        save_with_segment_table(checkpoint, &table, disk).map_err(failed)?;
         let mut others = Checkpoint::list(disk).map_err(failed)?;
-        others.retain(|index| ![0, self.index].contains(index));
+        others.retain(|index| ![0, self.last_index].contains(index));
         others.into_iter().try_for_each(|index| Checkpoint::remove(disk, index)).map_err(failed)
     }
 }

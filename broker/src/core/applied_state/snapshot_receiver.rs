@@ -24,7 +24,7 @@ pub struct SnapshotReceiver {
     /// The new log. All its entries are durable between two calls.
     log: Box<Log>,
     /// The last entry to receive, which is the last one that the checkpoint includes.
-    last_expected: EntryId,
+    last_expected_entry: EntryId,
     received_bytes: u64,
 }
 
@@ -37,14 +37,16 @@ impl SnapshotReceiver {
         identity: &BrokerIdentity,
         settings: LogSettings,
     ) -> Result<SnapshotInstallStep, SyncError> {
-        let incoming = snapshot_install::incoming(disk);
+        let incoming = snapshot_install::staging_area(disk);
         let range = MissingEntryRange { prev_entry: snapshot.prev_entry, last_entry: last };
-        let staged = Checkpoint::write_raw(&*incoming, snapshot.index, &snapshot.content)
+        let staged = Checkpoint::write_raw(&*incoming, snapshot.last_index, &snapshot.checkpoint_data)
             // Recovery of the staged log requires a vote file with the term of its entries. It is never installed.
             .and_then(|()| Vote { term: last.term, voted_for: 0 }.create(&*incoming, incarnation(identity)));
         match staged {
             Ok(()) => Self::open(range, disk, identity, settings),
-            Err(error) if is_exhausted(&error.source) => abort(disk, SnapshotInstallStep::DiskFull),
+            Err(error) if is_resource_exhausted(&error.source) => {
+                abort_install(disk, SnapshotInstallStep::DiskFull)
+            }
             Err(error) => Err(error),
         }
     }
@@ -60,13 +62,14 @@ impl SnapshotReceiver {
         identity: &BrokerIdentity,
         settings: LogSettings,
     ) -> Result<SnapshotInstallStep, SyncError> {
-        let incoming = snapshot_install::incoming(disk);
-        let last = Checkpoint::load_latest(&*incoming).ok().flatten().map(|checkpoint| checkpoint.position());
+        let incoming = snapshot_install::staging_area(disk);
+        let last =
+            Checkpoint::load_latest(&*incoming).ok().flatten().map(|checkpoint| checkpoint.last_entry());
         match log_start(&*incoming).ok().flatten().zip(last) {
             Some((prev_entry, last_entry)) => {
                 Self::open(MissingEntryRange { prev_entry, last_entry }, disk, identity, settings)
             }
-            None => reject(disk, "no part of a snapshot is stored".into()),
+            None => reject_snapshot(disk, "no part of a snapshot is stored".into()),
         }
     }
 
@@ -76,31 +79,31 @@ impl SnapshotReceiver {
         identity: &BrokerIdentity,
         mut settings: LogSettings,
     ) -> Result<SnapshotInstallStep, SyncError> {
-        settings.spares = 1;
-        let incoming = snapshot_install::incoming(disk);
+        settings.spare_segments = 1;
+        let incoming = snapshot_install::staging_area(disk);
         let mut log = match open_trimmed(range.prev_entry, incoming, identity, settings, |_, _| {}) {
             Ok(opened) => Box::new(opened.log),
             Err(OpenError::Sync(error)) => return Err(error),
-            Err(error) => return reject(disk, error.to_string()),
+            Err(error) => return reject_snapshot(disk, error.to_string()),
         };
         log.set_page_cache_limit(Some(PAGE_CACHE_BYTES));
         let received_bytes = log.segment_sizes().map(|(_, bytes)| bytes).sum();
         // The log may be complete already, for example because the checkpoint needs no entries.
-        Self { disk: Arc::clone(disk), log, last_expected: range.last_entry, received_bytes }
+        Self { disk: Arc::clone(disk), log, last_expected_entry: range.last_entry, received_bytes }
             .append(Vec::new())
     }
 
     /// Returns the entries that are still to be received.
     #[must_use]
-    pub fn missing(&self) -> MissingEntryRange {
-        MissingEntryRange { prev_entry: self.log.last(), last_entry: self.last_expected }
+    pub fn missing_entries(&self) -> MissingEntryRange {
+        MissingEntryRange { prev_entry: self.log.last_entry_id(), last_entry: self.last_expected_entry }
     }
 
     /// Returns how much of the snapshot's log is stored.
     #[must_use]
     pub fn progress(&self) -> SnapshotProgress {
         let before = self.log.first_index() - 1;
-        let percent = 100 * (self.log.last_index() - before) / (self.last_expected.index - before);
+        let percent = 100 * (self.log.last_index() - before) / (self.last_expected_entry.index - before);
         SnapshotProgress { received_bytes: self.received_bytes, percent: percent as u8 }
     }
 
@@ -111,28 +114,34 @@ impl SnapshotReceiver {
     /// Returns a [`SyncError`] if a disk operation fails. Invalid entries are reported as
     /// [`SnapshotInstallStep::Unusable`], and the received part is then deleted.
     pub fn append(mut self, entries: Vec<Entry>) -> Result<SnapshotInstallStep, SyncError> {
-        let EntryId { mut index, mut term, .. } = self.log.last();
+        let EntryId { mut index, mut term, .. } = self.log.last_entry_id();
         for entry in &entries {
             if entry.index != index + 1 || entry.term < term {
-                return reject(&self.disk, format!("entry {} does not follow entry {index}", entry.index));
+                return reject_snapshot(
+                    &self.disk,
+                    format!("entry {} does not follow entry {index}", entry.index),
+                );
             }
             index = entry.index;
             term = entry.term;
             self.received_bytes += entry.encoded_bytes() as u64;
         }
         self.log.append(entries).map_err(|error| disk_error("read", error))?;
-        let is_complete = index >= self.last_expected.index;
-        if is_complete && self.log.last() != self.last_expected {
-            return reject(&self.disk, format!("the log and the checkpoint differ at entry {index}"));
+        let is_complete = index >= self.last_expected_entry.index;
+        if is_complete && self.log.last_entry_id() != self.last_expected_entry {
+            return reject_snapshot(
+                &self.disk,
+                format!("the log and the checkpoint differ at entry {index}"),
+            );
         }
         // The checkpoint names the last entry, so all entries up to it are committed. Record that in the log and, at
         // the end, add a sync marker. Otherwise corruption there could be mistaken for a torn write.
-        self.log.set_commit(index);
+        self.log.set_commit_index(index);
         if is_complete {
             self.log.request_sync_marker();
         }
         if !self.log.flush()? {
-            return abort(&self.disk, SnapshotInstallStep::DiskFull);
+            return abort_install(&self.disk, SnapshotInstallStep::DiskFull);
         }
         if is_complete { self.commit() } else { Ok(SnapshotInstallStep::Receive(self)) }
     }
@@ -140,14 +149,16 @@ impl SnapshotReceiver {
     /// Commits the installation. The checkpoint gets the table of the new segments, so that startup need not read them.
     fn commit(self) -> Result<SnapshotInstallStep, SyncError> {
         let incoming = self.log.disk();
-        let index = self.last_expected.index;
+        let index = self.last_expected_entry.index;
         let Ok(Some(checkpoint)) = Checkpoint::load(&*incoming, index) else {
-            return reject(&self.disk, "the received checkpoint cannot be read back".into());
+            return reject_snapshot(&self.disk, "the received checkpoint cannot be read back".into());
         };
-        match save_with_table(checkpoint, &self.log.segment_table(index), &*incoming) {
+        match save_with_segment_table(checkpoint, &self.log.segment_table(index), &*incoming) {
             Ok(()) => snapshot_install::commit(&*self.disk).map(|()| SnapshotInstallStep::Done),
-            Err(CheckpointError::File(MultiSectionFileError::Io { source, .. })) if is_exhausted(&source) => {
-                abort(&self.disk, SnapshotInstallStep::DiskFull)
+            Err(CheckpointError::File(MultiSectionFileError::Io { source, .. }))
+                if is_resource_exhausted(&source) =>
+            {
+                abort_install(&self.disk, SnapshotInstallStep::DiskFull)
             }
             Err(error) => Err(disk_error("write a checkpoint of", error)),
         }
@@ -155,14 +166,14 @@ impl SnapshotReceiver {
 }
 
 /// Saves another broker's checkpoint with the table of this broker's segments.
-pub(super) fn save_with_table(
+pub(super) fn save_with_segment_table(
     mut checkpoint: Checkpoint,
     table: &SegmentTable,
     disk: &dyn Disk,
 ) -> Result<(), CheckpointError> {
     if checkpoint.index > 0 {
         checkpoint.sections.retain(|section| section.id != SegmentTable::SECTION);
-        checkpoint.sections.push(table.section());
+        checkpoint.sections.push(table.to_section());
     }
     checkpoint.save(disk, &IoPriority::high())
 }
@@ -172,15 +183,18 @@ pub(super) fn disk_error(operation: &'static str, error: impl Error + Send + Syn
     SyncError { operation, file: "the log".into(), source: io::Error::other(error) }
 }
 
-fn is_exhausted(error: &io::Error) -> bool {
+fn is_resource_exhausted(error: &io::Error) -> bool {
     OsResource::from_error(error).is_some()
 }
 
-fn reject(disk: &Arc<dyn Disk>, reason: String) -> Result<SnapshotInstallStep, SyncError> {
-    abort(disk, SnapshotInstallStep::Unusable(reason))
+fn reject_snapshot(disk: &Arc<dyn Disk>, reason: String) -> Result<SnapshotInstallStep, SyncError> {
+    abort_install(disk, SnapshotInstallStep::Unusable(reason))
 }
 
 /// Deletes the staged files, and returns `result`.
-fn abort(disk: &Arc<dyn Disk>, result: SnapshotInstallStep) -> Result<SnapshotInstallStep, SyncError> {
-    snapshot_install::discard(disk).map(|()| result)
+fn abort_install(
+    disk: &Arc<dyn Disk>,
+    result: SnapshotInstallStep,
+) -> Result<SnapshotInstallStep, SyncError> {
+    snapshot_install::discard_staged_files(disk).map(|()| result)
 }

@@ -32,12 +32,12 @@ pub(in crate::core) struct LogIndexes {
     pub(in crate::core) revisions: SparseIndex,
     pub(super) relocated_bytes: ByteCounter,
     pub(super) record_times: RecordTimes,
-    /// A checkpoint stores this in a section of its own, with `records_floor`.
+    /// A checkpoint stores this in a section of its own, with `min_record_index`.
     #[serde(skip)]
     pub(super) changes: ChangeIndex,
     /// No readable record is in an entry before this index, even if its mark is. Never decreases.
     #[serde(skip)]
-    pub(super) records_floor: Index,
+    pub(super) min_record_index: Index,
 }
 
 impl LogIndexes {
@@ -48,22 +48,22 @@ impl LogIndexes {
         self.relocated_bytes.trim_before(index);
         self.record_times.trim_before(index);
         self.changes.trim_before(index);
-        self.records_floor = self.records_floor.max(index);
+        self.min_record_index = self.min_record_index.max(index);
     }
 
     /// Prepares for the entry at `index`, which follows `state`. If that state needs no entry for its records or its
     /// changes, then no later state needs one before `index`, wherever the last mark is.
-    pub(super) fn raise_floors(&mut self, state: &StateMachine, index: Index) {
-        if state.first() == state.end() {
-            self.records_floor = index;
+    pub(super) fn advance_min_indexes(&mut self, state: &StateMachine, index: Index) {
+        if state.first_offset() == state.end_offset() {
+            self.min_record_index = index;
         }
-        self.changes.raise_floor(state.kv(), index);
+        self.changes.advance_min_original_index(state.kv(), index);
     }
 
     /// Returns a lower bound on the index of the entry with the first readable record, if there is such a record.
     pub(super) fn first_record_index(&self, state: &StateMachine) -> Option<Index> {
-        (state.first() < state.end())
-            .then(|| self.offsets.index_lower_bound(state.first().0).max(self.records_floor))
+        (state.first_offset() < state.end_offset())
+            .then(|| self.offsets.index_lower_bound(state.first_offset().0).max(self.min_record_index))
     }
 }
 
@@ -78,7 +78,7 @@ pub(in crate::core) struct SparseIndex {
 
 impl SparseIndex {
     /// Records an entry of `bytes` bytes at `index`, whose first offset or revision is `first`.
-    pub(in crate::core) fn record(&mut self, first: u64, index: Index, bytes: usize) {
+    pub(in crate::core) fn record_entry(&mut self, first: u64, index: Index, bytes: usize) {
         self.bytes_since_mark += bytes;
         if self.marks.is_empty() || self.bytes_since_mark >= BYTES_PER_MARK {
             debug_assert!(self.marks.last().is_none_or(|&(o, i)| o < first && i < index));
@@ -88,12 +88,12 @@ impl SparseIndex {
     }
 
     /// Records an entry of `bytes` bytes that contains no offset or revision.
-    pub(in crate::core) fn skip(&mut self, bytes: usize) {
+    pub(in crate::core) fn skip_entry(&mut self, bytes: usize) {
         self.bytes_since_mark += bytes;
     }
 
     /// Forces a mark for the next recorded entry, however close the last mark is.
-    pub(in crate::core) fn mark_next(&mut self) {
+    pub(in crate::core) fn force_next_mark(&mut self) {
         self.bytes_since_mark = BYTES_PER_MARK;
     }
 
@@ -122,7 +122,7 @@ impl SparseIndex {
 
     /// Returns the Raft index of the middle mark strictly between two indexes, for a binary search. Returns `None` if
     /// there is no such mark.
-    pub(in crate::core) fn mark_between(&self, after: Index, before: Index) -> Option<Index> {
+    pub(in crate::core) fn middle_mark_between(&self, after: Index, before: Index) -> Option<Index> {
         let begin = self.marks.partition_point(|&(_, at)| at <= after);
         let end = self.marks.partition_point(|&(_, at)| at < before);
         (begin < end).then(|| self.marks[begin.midpoint(end)].1)
@@ -139,34 +139,39 @@ impl SparseIndex {
 /// Counts the bytes of one kind of data in the log, such as relocated data.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(in crate::core) struct ByteCounter {
-    total: u64,
+    total_bytes: u64,
     /// The total before each marked entry.
-    totals: SparseIndex,
+    running_totals: SparseIndex,
 }
 
 impl ByteCounter {
     /// Records that the entry at `index` has this many bytes of the data.
     pub(super) fn record(&mut self, index: Index, bytes: usize) {
         if bytes > 0 {
-            self.totals.record(self.total, index, bytes);
-            self.total += bytes as u64;
+            self.running_totals.record_entry(self.total_bytes, index, bytes);
+            self.total_bytes += bytes as u64;
         }
     }
 
     /// Discards the marks before `index`, the new start of the log.
     pub(super) fn trim_before(&mut self, index: Index) {
-        self.totals.trim_before(index);
+        self.running_totals.trim_before(index);
     }
 
     /// Iterates over the marked entries, each with the bytes from there to the next mark.
     pub(super) fn iter(&self) -> impl Iterator<Item = (Index, u64)> {
-        let later_totals = self.totals.marks.iter().skip(1).map(|(total, _)| *total).chain([self.total]);
-        self.totals.marks.iter().zip(later_totals).map(|((before, index), after)| (*index, after - before))
+        let later_totals =
+            self.running_totals.marks.iter().skip(1).map(|(total, _)| *total).chain([self.total_bytes]);
+        self.running_totals
+            .marks
+            .iter()
+            .zip(later_totals)
+            .map(|((before, index), after)| (*index, after - before))
     }
 
     /// Returns how many bytes of the data the entries from `index` on have, to within [`BYTES_PER_MARK`].
-    pub(super) fn since(&self, index: Index) -> u64 {
-        self.totals.first_number_from(index).map_or(0, |before| self.total - before)
+    pub(super) fn bytes_since(&self, index: Index) -> u64 {
+        self.running_totals.first_number_from(index).map_or(0, |before| self.total_bytes - before)
     }
 }
 
@@ -179,7 +184,7 @@ mod tests {
         let mut positions = SparseIndex::default();
         assert_eq!(positions.index_lower_bound(7), 1, "an empty index starts the scan at entry 1");
         for entry in 0..100 {
-            positions.record(entry * 10, entry + 3, 10_000);
+            positions.record_entry(entry * 10, entry + 3, 10_000);
         }
         for offset in 0..1000 {
             let index = positions.index_lower_bound(offset);
@@ -194,9 +199,9 @@ mod tests {
     #[test]
     fn entry_after_a_long_run_without_records_gets_its_own_mark() {
         let mut positions = SparseIndex::default();
-        positions.record(0, 1, 100);
-        positions.skip(BYTES_PER_MARK);
-        positions.record(1, 900, 100);
+        positions.record_entry(0, 1, 100);
+        positions.skip_entry(BYTES_PER_MARK);
+        positions.record_entry(1, 900, 100);
         assert_eq!((positions.index_lower_bound(0), positions.index_lower_bound(1)), (1, 900));
         assert_eq!(
             (positions.mark_at_or_before(899), positions.mark_at_or_before(900)),

@@ -22,21 +22,24 @@ const MAJOR_HOLDER_PERCENT: u64 = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ReaderPins {
     /// The first entry that readers of the log need.
-    pub(super) records: Index,
+    pub(super) first_record_index: Index,
     /// The first entry that watchers need.
-    pub(super) changes: Index,
+    pub(super) first_change_index: Index,
 }
 
 impl ReaderPins {
-    pub(super) fn of(state: &StateMachine, indexes: &LogIndexes, applied_index: Index) -> Self {
+    pub(super) fn from_state(state: &StateMachine, indexes: &LogIndexes, applied_index: Index) -> Self {
         Self {
-            records: indexes.first_record_index(state).unwrap_or(applied_index + 1),
-            changes: indexes.changes.first_index(state.kv(), &indexes.revisions).unwrap_or(applied_index + 1),
+            first_record_index: indexes.first_record_index(state).unwrap_or(applied_index + 1),
+            first_change_index: indexes
+                .changes
+                .first_index(state.kv(), &indexes.revisions)
+                .unwrap_or(applied_index + 1),
         }
     }
 
     pub(super) fn first_index(self) -> Index {
-        self.records.min(self.changes)
+        self.first_record_index.min(self.first_change_index)
     }
 }
 
@@ -50,7 +53,7 @@ struct HolderPin {
 
 impl HolderPin {
     /// Summarises the items that are stored before `end_index`. Each item is the index of an entry, and a size.
-    fn of(holder: LogPinHolder, items: impl Iterator<Item = (Index, u64)>, end_index: Index) -> Self {
+    fn from_items(holder: LogPinHolder, items: impl Iterator<Item = (Index, u64)>, end_index: Index) -> Self {
         let mut pin = Self { holder, first_index: end_index, live_bytes: 0 };
         for (index, bytes) in items.filter(|(index, _)| *index < end_index) {
             pin.first_index = pin.first_index.min(index);
@@ -73,39 +76,39 @@ pub struct StatePins {
     holders: [HolderPin; 3],
     /// A histogram of the *live bytes* before the first readable record: what a relocation would have to copy. A key is
     /// the first entry of a bucket. The first buckets are single entries, and later ones get wider.
-    pub(super) live_bytes: BTreeMap<Index, u64>,
+    pub(super) live_bytes_by_index: BTreeMap<Index, u64>,
 }
 
 impl StatePins {
     /// Computes the pins of the state after the entry `applied_index`. Scans every key and every topic.
-    pub(super) fn of(state: &StateMachine, indexes: &LogIndexes, applied_index: Index) -> Self {
-        let readers = ReaderPins::of(state, indexes, applied_index);
+    pub(super) fn from_state(state: &StateMachine, indexes: &LogIndexes, applied_index: Index) -> Self {
+        let readers = ReaderPins::from_state(state, indexes, applied_index);
         let (values, old_values) = state.kv().value_locations();
-        let values = values.map(|location| (location.index, u64::from(location.bytes)));
+        let values = values.map(|location| (location.entry_index, u64::from(location.bytes)));
         let history = old_values
-            .map(|location| (location.index, u64::from(location.bytes)))
-            .chain([(readers.changes, 0)])
-            .chain(indexes.changes.sizes(state.kv(), &indexes.revisions));
+            .map(|location| (location.entry_index, u64::from(location.bytes)))
+            .chain([(readers.first_change_index, 0)])
+            .chain(indexes.changes.bytes_by_entry(state.kv(), &indexes.revisions));
         let mut pins = Self {
             applied_index,
-            oldest_revision: state.kv().oldest(),
+            oldest_revision: state.kv().oldest_revision(),
             readers,
             holders: [
-                HolderPin::of(LogPinHolder::KeyHistory, history, readers.records),
-                HolderPin::of(LogPinHolder::Values, values, readers.records),
-                HolderPin::of(LogPinHolder::Topics, extent_sizes(state), readers.records),
+                HolderPin::from_items(LogPinHolder::KeyHistory, history, readers.first_record_index),
+                HolderPin::from_items(LogPinHolder::Values, values, readers.first_record_index),
+                HolderPin::from_items(LogPinHolder::Topics, extent_sizes(state), readers.first_record_index),
             ],
-            live_bytes: BTreeMap::new(),
+            live_bytes_by_index: BTreeMap::new(),
         };
-        let trimmed = pins.first_needed_index()..pins.readers.records;
+        let trimmed = pins.first_needed_index()..pins.readers.first_record_index;
         if !trimmed.is_empty() {
-            let changes = indexes.changes.sizes(state.kv(), &indexes.revisions);
+            let changes = indexes.changes.bytes_by_entry(state.kv(), &indexes.revisions);
             let sizes = changes.chain(value_sizes(state)).chain(extent_sizes(state));
             for (index, bytes) in sizes.filter(|(index, _)| trimmed.contains(index)) {
                 let distance = index - trimmed.start;
                 let ignored_bits = (Index::BITS - distance.leading_zeros()).saturating_sub(DISTANCE_BITS);
                 *pins
-                    .live_bytes
+                    .live_bytes_by_index
                     .entry(trimmed.start + (distance >> ignored_bits << ignored_bits))
                     .or_default() += bytes;
             }
@@ -124,7 +127,7 @@ impl StatePins {
     pub(super) fn major_holders(&self) -> impl Iterator<Item = (LogPinHolder, Index)> {
         let total_bytes: u64 = self.holders.iter().map(|pin| pin.live_bytes).sum();
         let is_major = move |pin: &&HolderPin| {
-            pin.first_index < self.readers.records
+            pin.first_index < self.readers.first_record_index
                 && 100 * pin.live_bytes >= MAJOR_HOLDER_PERCENT * total_bytes
         };
         self.holders.iter().filter(is_major).map(|pin| (pin.holder, pin.first_index))
@@ -133,9 +136,9 @@ impl StatePins {
 
 /// Iterates over the entry and the relocated size of each readable value that is not part of a readable change.
 fn value_sizes(state: &StateMachine) -> impl Iterator<Item = (Index, u64)> {
-    state.kv().iter_oldest_from(Default::default()).filter_map(|(key, version)| {
+    state.kv().scan_at_oldest_revision(Default::default()).filter_map(|(key, version)| {
         let location = version?.location()?;
-        Some((location.index, u64::from(location.bytes) + key.len() as u64 + RELOCATION_OVERHEAD_BYTES))
+        Some((location.entry_index, u64::from(location.bytes) + key.len() as u64 + RELOCATION_OVERHEAD_BYTES))
     })
 }
 
@@ -144,8 +147,8 @@ fn extent_sizes(state: &StateMachine) -> impl Iterator<Item = (Index, u64)> {
     let topics = state.topics().iter_from("");
     topics.flat_map(|(name, topic)| {
         let overhead = name.len() as u64 + RELOCATION_OVERHEAD_BYTES;
-        let first = topic.first();
-        inject_bug!(TopicsNotRetained, let first = topic.end());
+        let first = topic.first_offset();
+        inject_bug!(TopicsNotRetained, let first = topic.end_offset());
         topic.extents_from(first).map(move |extent| (extent.first_index, extent.bytes() + overhead))
     })
 }

@@ -26,7 +26,7 @@ pub(in crate::core) struct TopicTrimmer {
     reader: ChainReader,
     is_reading_disk: bool,
     /// The index of the last entry with trims that this broker proposed.
-    pub(in crate::core) last_index: Index,
+    pub(in crate::core) last_proposed_index: Index,
 }
 
 impl TopicTrimmer {
@@ -56,7 +56,7 @@ impl TopicTrimmer {
     }
 
     /// Continues after a disk read.
-    pub(in crate::core) fn resume(&mut self) {
+    pub(in crate::core) fn resume_after_disk_read(&mut self) {
         self.is_reading_disk = false;
     }
 
@@ -68,20 +68,24 @@ impl TopicTrimmer {
         name: &str,
         topic: &Topic,
     ) -> ChainRead<Operation> {
-        let expired = topic.extents_from(topic.first()).take(EXTENTS_PER_TRIM_MAX).take_while(|extent| {
-            match topic.retention() {
-                TopicRetention::Log => extent.end_log_offset <= head.trim_target(),
-                TopicRetention::Own { age_ms, .. } => {
-                    age_ms.is_some_and(|age_ms| extent.last_time_ms.saturating_add(age_ms) <= log_time_ms)
+        let expired =
+            topic.extents_from(topic.first_offset()).take(EXTENTS_PER_TRIM_MAX).take_while(|extent| {
+                match topic.retention() {
+                    TopicRetention::Log => extent.end_log_offset <= head.trim_target(),
+                    TopicRetention::Own { age_ms, .. } => age_ms
+                        .is_some_and(|age_ms| extent.last_log_time_ms.saturating_add(age_ms) <= log_time_ms),
                 }
-            }
-        });
+            });
         let name = name.to_owned();
         if let Some(last) = expired.last() {
             applied.budget.charge(EXTENTS_PER_TRIM_MAX);
-            return Ok(Ok(Operation::TrimTopic(TrimTopic { name, before: last.end, located_at: None })));
+            return Ok(Ok(Operation::TrimTopic(TrimTopic {
+                name,
+                new_first_offset: last.end_offset,
+                first_record_location: None,
+            })));
         }
-        let oldest = topic.oldest().expect("a topic that is due has records");
+        let oldest = topic.oldest_extent().expect("a topic that is due has records");
         if topic.retention() != TopicRetention::Log {
             return Ok(self.reader.read_extent(applied, topic, oldest)?.map(|batches| {
                 let batches: Vec<_> = batches.iter().map(ChainedBatch::to_extent_batch).collect();
@@ -89,8 +93,12 @@ impl TopicTrimmer {
             }));
         }
         let found = self.reader.find_log_offset(applied, (topic, oldest), head.trim_target())?;
-        Ok(found.map(|(before, log_offset, index)| {
-            Operation::TrimTopic(TrimTopic { name, before, located_at: Some((log_offset, index)) })
+        Ok(found.map(|(new_first_offset, log_offset, index)| {
+            Operation::TrimTopic(TrimTopic {
+                name,
+                new_first_offset,
+                first_record_location: Some((log_offset, index)),
+            })
         }))
     }
 }

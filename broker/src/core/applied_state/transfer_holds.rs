@@ -47,7 +47,7 @@ pub(in crate::core) struct TransferHolds {
 
 impl TransferHolds {
     /// Creates, moves or renews a hold on the entries from `first_index` on.
-    pub(in crate::core) fn hold(
+    pub(in crate::core) fn acquire_or_renew(
         &mut self,
         now: MonotonicTime,
         id: TransferId,
@@ -61,7 +61,7 @@ impl TransferHolds {
             // The log includes what other holds keep, so its size would raise the limit with each overlapping transfer.
             None if let Some(other) = self.holds.values().next() => other.segments_max,
             None => {
-                let kept_segments = policy.bytes.unwrap_or(0).div_ceil(log.settings().segment_bytes);
+                let kept_segments = policy.keep_bytes.unwrap_or(0).div_ceil(log.settings().segment_bytes);
                 log.segment_first_indexes().count().max(kept_segments as usize).max(HELD_SEGMENTS_MIN)
             }
         };
@@ -74,7 +74,7 @@ impl TransferHolds {
     }
 
     /// Ends the holds whose lease has expired, and suspends all holds while the disk is nearly full.
-    pub(super) fn update(&mut self, now: MonotonicTime, is_disk_nearly_full: bool) {
+    pub(super) fn expire_or_suspend(&mut self, now: MonotonicTime, is_disk_nearly_full: bool) {
         self.is_disk_nearly_full = is_disk_nearly_full;
         self.holds.retain(|_, hold| hold.expires_at > now);
     }

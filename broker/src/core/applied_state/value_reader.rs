@@ -63,18 +63,21 @@ impl<'a> LogValueReader<'a> {
         self.failure.into_inner().map_or(Ok(self.fetches.into_inner()), Err)
     }
 
-    fn read(&self, ValueLocation { index, at, bytes, crc }: ValueLocation) -> Result<Bytes, ReadError> {
-        let at = at as usize;
-        inject_bug!(ValueMisplaced, let at = at - 1);
-        let (begin, end) = (at, at + bytes as usize);
-        if index == self.draft_index {
+    fn read(
+        &self,
+        ValueLocation { entry_index, byte_offset, bytes, crc }: ValueLocation,
+    ) -> Result<Bytes, ReadError> {
+        let byte_offset = byte_offset as usize;
+        inject_bug!(ValueMisplaced, let byte_offset = byte_offset - 1);
+        let (begin, end) = (byte_offset, byte_offset + bytes as usize);
+        if entry_index == self.draft_index {
             let (from, draft_values) =
                 &self.draft_values[self.draft_values.partition_point(|(from, _)| *from <= begin) - 1];
             return Ok(draft_values.slice(begin - from..end - from));
         }
-        let value = match self.replica.read_range(index, begin..end, self.blocking_policy) {
+        let value = match self.replica.read_entry_bytes(entry_index, begin..end, self.blocking_policy) {
             Err(ReadError::NotInMemory { .. }) => {
-                self.fetches.borrow_mut().push(self.replica.log().prefetch_task(index, begin..end));
+                self.fetches.borrow_mut().push(self.replica.log().prefetch_task(entry_index, begin..end));
                 return Ok(vec![0; bytes as usize].into());
             }
             read => read?,
@@ -84,11 +87,11 @@ impl<'a> LogValueReader<'a> {
         }
         // The value's checksum does not match: either the entry is corrupt or the state is wrong. Read the whole entry,
         // which verifies the entry's checksum and so reports corruption.
-        let value = self.replica.log().entry(index)?.data.slice(begin..end);
+        let value = self.replica.log().entry(entry_index)?.data.slice(begin..end);
         assert_eq!(
             crc32fast::hash(&value),
             crc,
-            "entry {index} has a different value than the state expects"
+            "entry {entry_index} has a different value than the state expects"
         );
         Ok(value)
     }

@@ -12,7 +12,7 @@
 //!
 //! A leader that steps down drops its speculative state (`BrokerCore::update_leadership`). A new leader
 //! evaluates nothing until it has applied an entry of its own term, and thus all earlier entries
-//! (`Replica::can_evaluate`).
+//! (`Replica::can_evaluate_requests`).
 
 use sequor_protocol::{LimitedResourceKind, MemberChange, ProducerId, Rejection, Response};
 use sequor_state::{
@@ -71,26 +71,26 @@ impl Leader {
     }
 
     /// Evaluates the queued requests, and proposes their writes and the internal operations that are due.
-    pub(in crate::core) fn admit(
+    pub(in crate::core) fn admit_queued_requests(
         &mut self,
         context: &mut LeaderContext<'_>,
         has_capacity: &dyn Fn(StreamId) -> bool,
     ) {
         self.proposer.observe_commits(context);
         if self.proposer.speculative_machine().is_none()
-            && context.replica.is_stalled()
+            && context.replica.is_disk_stalled()
             && let Some(rejection) = context.replica.disk_full_rejection()
         {
             // The disk space reserve is exhausted, so this leader cannot even write the first entry of its term. The
             // disk may stay full for a long time, so reject the requests instead of queueing them.
-            context.queue.release(usize::MAX);
+            context.queue.release_throttled(usize::MAX);
             while let Some(queued_request) = context.queue.pop() {
                 context.responses.push(queued_request.caller, Response::Rejected(rejection.clone()));
             }
         }
 
         context.queue.resume_unblocked(has_capacity);
-        context.queue.release(self.proposer.window_bytes());
+        context.queue.release_throttled(self.proposer.window_bytes());
         while context.queue.next_entry_bytes().is_some()
             && context.replica.may_propose()
             && !context.budget.is_exhausted()
@@ -98,7 +98,7 @@ impl Leader {
             let Some(mut draft) = self.proposer.new_draft(context) else { return };
             self.fill_draft(context, &mut draft, has_capacity);
             self.proposer.propose_draft(context, draft, &mut self.backoffs);
-            context.queue.release(self.proposer.window_bytes());
+            context.queue.release_throttled(self.proposer.window_bytes());
         }
 
         let mut internal = InternalProposer {
@@ -148,16 +148,16 @@ impl Leader {
             }
 
             if let Some(callback) = context.operation_callback {
-                callback.on_operation_start(queued_request.name);
+                callback.on_operation_start(queued_request.type_name);
             }
             match queued_request.request {
                 DecodedRequest::Read(read) => {
                     draft.responses.push((queued_request.caller, PendingResponse::Read(read)));
                 }
                 DecodedRequest::Write(_) => {
-                    let QueuedRequest { caller, name, .. } = queued_request;
+                    let QueuedRequest { caller, type_name, .. } = queued_request;
                     if let Err(panic) = self.admit_write(context, draft, queued_request) {
-                        let rejection = context.panics.fail_request(name, panic);
+                        let rejection = context.panics.record_request_panic(type_name, panic);
                         draft
                             .responses
                             .push((caller, PendingResponse::NoWrite(Response::Rejected(rejection))));
@@ -191,10 +191,10 @@ impl Leader {
         let QueuedRequest {
             caller,
             retries,
-            early_ack,
-            name,
+            wants_early_ack,
+            type_name,
             request: DecodedRequest::Write(operation),
-            tokens,
+            fencing_tokens,
             ..
         } = &queued_request
         else {
@@ -240,18 +240,18 @@ impl Leader {
 
         let pending = self.proposer.catch_and_roll_back(context, draft, |context, draft| {
             let principal = context.clients.principal(caller.client);
-            let pending = add_to_draft(context, &self.backoffs, draft, principal, tokens, evaluation);
-            context.injected_panics.trigger(name);
+            let pending = add_to_draft(context, &self.backoffs, draft, principal, fencing_tokens, evaluation);
+            context.injected_panics.panic_if_scheduled(type_name);
             pending
         })?;
-        if *early_ack && let PendingResponse::Write(Response::Append(appended)) = &pending {
+        if *wants_early_ack && let PendingResponse::Write(Response::Append(appended)) = &pending {
             draft.early_acks.push((caller, Response::Accepted(appended.clone())));
         }
         if let Operation::KeepAlive(renewal) = operation
             && let PendingResponse::Write(Response::KeepAlive(_))
             | PendingResponse::NoWrite(Response::KeepAlive(_)) = pending
         {
-            draft.renewed.extend(&renewal.sessions);
+            draft.renewed_sessions.extend(&renewal.sessions);
         }
         draft.responses.push((caller, pending));
         Ok(())

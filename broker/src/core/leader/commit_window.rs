@@ -33,9 +33,9 @@ struct Proposal {
     proposed_at: MonotonicTime,
     bytes: usize,
     /// The bytes that were uncommitted before this entry was proposed.
-    bytes_ahead: usize,
+    prior_uncommitted_bytes: usize,
     /// Since when those bytes have been crossing the link.
-    ahead_since: MonotonicTime,
+    prior_uncommitted_since: MonotonicTime,
 }
 
 /// Limits a leader's uncommitted bytes by the measured commit rate.
@@ -48,19 +48,19 @@ pub(super) struct CommitWindow {
     /// The time of the last commit, or of a later proposal that found nothing uncommitted.
     uncommitted_since: MonotonicTime,
     /// The bytes that commit within the target latency, and when that was measured.
-    measured_bytes: (usize, MonotonicTime),
+    measured_capacity_bytes: (usize, MonotonicTime),
     /// The lowest recent commit latency in microseconds, and when it was measured.
-    base_latency: Option<(u64, MonotonicTime)>,
+    base_latency_us: Option<(u64, MonotonicTime)>,
     /// Whether the window is at its minimum until the base latency is measured again. Slow commits alone do not show
     /// whether the link is full or its round trip has become longer.
-    is_draining: bool,
+    is_probing_base_latency: bool,
 }
 
 impl CommitWindow {
     /// Returns how many more bytes the leader may propose. The last request that it admits may exceed that.
     pub(super) fn available_bytes(&self) -> usize {
         inject_bug!(NarrowNoCommitWindow, return usize::MAX);
-        let bytes = if self.is_draining { 0 } else { self.measured_bytes.0 };
+        let bytes = if self.is_probing_base_latency { 0 } else { self.measured_capacity_bytes.0 };
         bytes.max(WINDOW_BYTES_MIN).saturating_sub(self.uncommitted_bytes)
     }
 
@@ -69,8 +69,15 @@ impl CommitWindow {
         if self.proposals.is_empty() {
             self.uncommitted_since = now;
         }
-        let (bytes_ahead, ahead_since) = (self.uncommitted_bytes, self.uncommitted_since);
-        self.proposals.push_back(Proposal { index, proposed_at: now, bytes, bytes_ahead, ahead_since });
+        let (prior_uncommitted_bytes, prior_uncommitted_since) =
+            (self.uncommitted_bytes, self.uncommitted_since);
+        self.proposals.push_back(Proposal {
+            index,
+            proposed_at: now,
+            bytes,
+            prior_uncommitted_bytes,
+            prior_uncommitted_since,
+        });
         self.uncommitted_bytes += bytes;
     }
 
@@ -79,26 +86,27 @@ impl CommitWindow {
     /// The latency of a large entry includes the time to transmit it. So the base latency counts only up to the
     /// election timeout, which covers a round trip and an fsync.
     pub(super) fn record_commit(&mut self, now: MonotonicTime, commit: Index, election_timeout_us: u64) {
-        let is_expired = |measured_at| now.since(measured_at) > MEASUREMENT_LIFETIME_US;
+        let is_expired = |measured_at| now.micros_since(measured_at) > MEASUREMENT_LIFETIME_US;
         while let Some(proposal) = self.proposals.pop_front_if(|proposal| proposal.index <= commit) {
             self.uncommitted_bytes -= proposal.bytes;
             self.uncommitted_since = now;
-            let latency_us = now.since(proposal.proposed_at).max(1);
+            let latency_us = now.micros_since(proposal.proposed_at).max(1);
             // Only an entry with little ahead of it may raise the base latency. Otherwise a full window would raise
             // the target, which would enlarge the window.
-            let is_unloaded = proposal.bytes_ahead < WINDOW_BYTES_MIN;
-            let (base_us, base_at) = *self.base_latency.insert(match self.base_latency {
+            let is_unloaded = proposal.prior_uncommitted_bytes < WINDOW_BYTES_MIN;
+            let (base_us, base_at) = *self.base_latency_us.insert(match self.base_latency_us {
                 Some((us, at)) if us < latency_us && !(is_unloaded && is_expired(at)) => (us, at),
                 _ => (latency_us, now),
             });
             let target_us = 2 * base_us.min(election_timeout_us) + QUEUE_DELAY_US;
-            self.is_draining = is_expired(base_at) && (self.is_draining || latency_us > target_us);
-            let bytes = (proposal.bytes_ahead + proposal.bytes) as u64;
-            let interval_us = now.since(proposal.ahead_since).max(1);
+            self.is_probing_base_latency =
+                is_expired(base_at) && (self.is_probing_base_latency || latency_us > target_us);
+            let bytes = (proposal.prior_uncommitted_bytes + proposal.bytes) as u64;
+            let interval_us = now.micros_since(proposal.prior_uncommitted_since).max(1);
             let bytes = (bytes.saturating_mul(target_us) / interval_us).min(bytes * GROWTH_MAX) as usize;
-            let (best_bytes, measured_at) = self.measured_bytes;
+            let (best_bytes, measured_at) = self.measured_capacity_bytes;
             if latency_us > target_us || bytes >= best_bytes || is_expired(measured_at) {
-                self.measured_bytes = (bytes, now);
+                self.measured_capacity_bytes = (bytes, now);
             }
         }
     }
@@ -124,7 +132,7 @@ mod tests {
 
     impl SaturatedLeader {
         /// Runs for some seconds. Returns the bytes that were committed in the last one, and the last latency in µs.
-        fn run(&mut self, seconds: u64, bytes_per_second: u64, round_trip_us: u64) -> (u64, u64) {
+        fn run_for_seconds(&mut self, seconds: u64, bytes_per_second: u64, round_trip_us: u64) -> (u64, u64) {
             let (end, mut bytes, mut latency_us) = (self.now + seconds * SECOND_US, 0, 0);
             while self.now < end {
                 while self.window.available_bytes() > 0 {
@@ -137,8 +145,8 @@ mod tests {
                 let (index, proposed_at, committed_at) = self.in_flight.pop_front().unwrap();
                 self.now = self.now.max(committed_at);
                 self.window.record_commit(self.now, index, 150_000.max(3 * round_trip_us));
-                latency_us = self.now.since(proposed_at);
-                bytes += if end.since(self.now) < SECOND_US { ENTRY_BYTES as u64 } else { 0 };
+                latency_us = self.now.micros_since(proposed_at);
+                bytes += if end.micros_since(self.now) < SECOND_US { ENTRY_BYTES as u64 } else { 0 };
             }
             (bytes, latency_us)
         }
@@ -149,7 +157,7 @@ mod tests {
         for (rate, round_trip_us) in [(600_000, 2_000), (20_000_000, 1_000), (20_000_000, 400_000)] {
             let mut leader = SaturatedLeader::default();
             for seconds in [4, 200] {
-                let (bytes, latency_us) = leader.run(seconds, rate, round_trip_us);
+                let (bytes, latency_us) = leader.run_for_seconds(seconds, rate, round_trip_us);
                 assert!(bytes >= rate * 9 / 10, "{bytes} of {rate} bytes per second");
                 assert!(latency_us < 2 * round_trip_us + 700_000, "{latency_us} µs at {rate}");
             }
@@ -168,16 +176,16 @@ mod tests {
     #[test]
     fn window_shrinks_when_the_link_gets_slower() {
         let mut leader = SaturatedLeader::default();
-        leader.run(2, 10_000_000, 2_000);
-        let (_, latency_us) = leader.run(15, 600_000, 2_000);
+        leader.run_for_seconds(2, 10_000_000, 2_000);
+        let (_, latency_us) = leader.run_for_seconds(15, 600_000, 2_000);
         assert!(latency_us < 500_000, "{latency_us} µs");
     }
 
     #[test]
     fn window_recovers_when_the_round_trip_gets_longer() {
         let mut leader = SaturatedLeader::default();
-        leader.run(2, 10_000_000, 2_000);
-        let (bytes, _) = leader.run(40, 10_000_000, 400_000);
+        leader.run_for_seconds(2, 10_000_000, 2_000);
+        let (bytes, _) = leader.run_for_seconds(40, 10_000_000, 400_000);
         assert!(bytes >= 9_000_000, "{bytes} bytes per second");
     }
 }

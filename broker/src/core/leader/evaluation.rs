@@ -34,17 +34,17 @@ pub(super) fn evaluate(
     operation: &Operation,
 ) -> AdmissionResult {
     if let Some(principal) = context.clients.restricted_principal(queued_request.caller.client)
-        && let Err(rejection) = draft.machine.check_access(principal, &operation.required_access())
+        && let Err(rejection) = draft.machine.check_access(principal, &operation.required_permissions())
     {
         return AdmissionResult::Evaluated(EvaluationResult::Reject(rejection));
     }
-    if operation.feature_level() > draft.machine.level() {
+    if operation.feature_level() > draft.machine.feature_level() {
         let what = ProtocolFeature::Level(operation.feature_level());
         return AdmissionResult::Immediate(Response::Rejected(Rejection::Unsupported { what }));
     }
 
     let values = context.applied().value_reader(queued_request.retries.blocking_policy());
-    let values = values.with_draft(draft.machine.index(), &draft.values);
+    let values = values.with_draft(draft.machine.entry_index(), &draft.written_values);
     let state = &draft.machine;
     inject_bug!(ComparedOnApplied if matches!(operation, Operation::Txn(_)), let state = context.state.machine());
     let evaluation = operation.evaluate(state, &values);
@@ -58,9 +58,9 @@ pub(super) fn evaluate(
 
     // Respond without confirming leadership if no later entry can change the result, and the applied state gives
     // the same result.
-    let is_final =
-        ops::is_final(operation, &evaluation) && context.state.machine().evaluate(operation) == evaluation;
-    inject_bug!(UncommittedDuplicate, let is_final = ops::is_final(operation, &evaluation));
+    let is_final = ops::is_evaluation_final(operation, &evaluation)
+        && context.state.machine().evaluate(operation) == evaluation;
+    inject_bug!(UncommittedDuplicate, let is_final = ops::is_evaluation_final(operation, &evaluation));
     match evaluation {
         EvaluationResult::AlreadyApplied(response) if is_final => AdmissionResult::Immediate(response),
         EvaluationResult::Reject(rejection) if is_final => {
@@ -100,17 +100,17 @@ pub(super) fn add_to_draft(
         if backoffs.is_empty() {
             return Ok(());
         }
-        state.check_not_expired(effects, |lease| backoffs.is_expiry_failing(lease, state))
+        state.check_leases_not_expired(effects, |lease| backoffs.is_expiry_failing(lease, state))
     });
 
     let changes = state.audit_changes(principal, effects);
     context.budget.charge(effects.iter().map(EntryEffect::key_write_count).sum::<usize>() * WORK_PER_WRITE);
     let pending = match allowed.map_or_else(EvaluationResult::Reject, |()| evaluation) {
-        EvaluationResult::Write(effect) => PendingResponse::Write(draft.write(effect)),
+        EvaluationResult::Write(effect) => PendingResponse::Write(draft.add_effect(effect)),
         EvaluationResult::Commit(effects, response) => {
             for mut effect in effects {
-                draft.machine.assign_position(&mut effect);
-                draft.write(effect);
+                draft.machine.assign_batch_position(&mut effect);
+                draft.add_effect(effect);
             }
             PendingResponse::Write(response)
         }
@@ -121,9 +121,9 @@ pub(super) fn add_to_draft(
         EvaluationResult::Rebatched(batch) => PendingResponse::Read(ReadRequest::Rebatched(batch)),
     };
     if matches!(pending, PendingResponse::Write(_))
-        && let Some(note) = draft.machine.audit_effect(principal, context.replica.agreed_ms(), changes)
+        && let Some(note) = draft.machine.audit_effect(principal, context.replica.agreed_wall_ms(), changes)
     {
-        draft.write(note);
+        draft.add_effect(note);
     }
     pending
 }

@@ -13,19 +13,24 @@ type Position = (u64, u64);
 
 /// A fair queue of items, by stream.
 ///
-/// Invariant: `last_of_stream` has the highest position of each stream in `items`, and no other streams.
+/// Invariant: `last_position_by_stream` has the highest position of each stream in `items`, and no other streams.
 #[derive(Debug)]
 pub(super) struct FairQueue<T> {
     items: BTreeMap<Position, (StreamId, T)>,
-    last_of_stream: BTreeMap<StreamId, Position>,
+    last_position_by_stream: BTreeMap<StreamId, Position>,
     /// The finish tag of the item that left the queue last.
-    current_tag: u64,
-    arrivals: u64,
+    last_finish_tag: u64,
+    arrival_count: u64,
 }
 
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        Self { items: BTreeMap::new(), last_of_stream: BTreeMap::new(), current_tag: 0, arrivals: 0 }
+        Self {
+            items: BTreeMap::new(),
+            last_position_by_stream: BTreeMap::new(),
+            last_finish_tag: 0,
+            arrival_count: 0,
+        }
     }
 }
 
@@ -36,28 +41,28 @@ impl<T> FairQueue<T> {
 
     /// Returns whether the queue has an item of this stream.
     pub(super) fn contains(&self, stream: StreamId) -> bool {
-        self.last_of_stream.contains_key(&stream)
+        self.last_position_by_stream.contains_key(&stream)
     }
 
     pub(super) fn push(&mut self, stream: StreamId, bytes: usize, item: T) {
-        let start = self.last_of_stream.get(&stream).map_or(self.current_tag, |(tag, _)| *tag);
-        self.arrivals += 1;
-        let position = (start + bytes as u64, self.arrivals);
-        self.last_of_stream.insert(stream, position);
+        let start = self.last_position_by_stream.get(&stream).map_or(self.last_finish_tag, |(tag, _)| *tag);
+        self.arrival_count += 1;
+        let position = (start + bytes as u64, self.arrival_count);
+        self.last_position_by_stream.insert(stream, position);
         self.items.insert(position, (stream, item));
     }
 
     /// Removes the items of a stream, and returns them.
     pub(super) fn remove_stream(&mut self, stream: StreamId) -> Vec<T> {
-        let Some(last) = self.last_of_stream.remove(&stream) else { return Vec::new() };
+        let Some(last) = self.last_position_by_stream.remove(&stream) else { return Vec::new() };
         self.items.extract_if(..=last, |_, (owner, _)| *owner == stream).map(|(_, (_, item))| item).collect()
     }
 
     pub(super) fn pop(&mut self) -> Option<T> {
         let (position, (stream, item)) = self.items.pop_first()?;
-        self.current_tag = position.0;
-        if self.last_of_stream.get(&stream) == Some(&position) {
-            self.last_of_stream.remove(&stream);
+        self.last_finish_tag = position.0;
+        if self.last_position_by_stream.get(&stream) == Some(&position) {
+            self.last_position_by_stream.remove(&stream);
         }
         Some(item)
     }

@@ -38,24 +38,28 @@ impl InternalProposer<'_> {
         if let Some(machine) = self.proposer.speculative_machine()
             && should_finish_membership_change(context, machine)
         {
-            self.propose_one(context, InternalOperation::SettleMembers, &[Operation::LeaveJoint(LeaveJoint)]);
+            self.propose_internal_entry(
+                context,
+                InternalOperation::SettleMembers,
+                &[Operation::LeaveJoint(LeaveJoint)],
+            );
         }
         if let Some(level) = self.next_feature_level(context) {
-            self.propose_one(
+            self.propose_internal_entry(
                 context,
                 InternalOperation::RaiseLevel,
                 &[Operation::RaiseFeatureLevel(RaiseFeatureLevel { level })],
             );
         }
-        self.propose_extensions(context);
-        self.propose_expiries(context);
+        self.propose_session_extensions(context);
+        self.propose_session_expiries(context);
     }
 
     /// Proposes the trims and relocations that are due. Requests cannot postpone them, or a busy log would grow.
     pub(super) fn propose_maintenance(&mut self, context: &mut LeaderContext<'_>) {
         // A relocation must not continue in another term.
         let applied = AppliedView { state: context.state, replica: context.replica, budget: context.budget };
-        if context.retention.plan(context.pins, applied) {
+        if context.retention.plan_next_step(context.pins, applied) {
             context.replica.log_mut().roll_segment();
         }
 
@@ -65,13 +69,13 @@ impl InternalProposer<'_> {
 
     fn may_attempt(&self, context: &LeaderContext<'_>, what: InternalOperation) -> bool {
         self.proposer.speculative_machine().is_some()
-            && self.backoffs.allow(what, context.now)
+            && self.backoffs.may_attempt(what, context.now)
             && context.replica.may_propose()
     }
 
     /// Proposes an entry with these operations. Returns `false` if an operation panicked, or if nothing was attempted
     /// because of a backoff or because the leader cannot propose now.
-    fn propose_one(
+    fn propose_internal_entry(
         &mut self,
         context: &mut LeaderContext<'_>,
         what: InternalOperation,
@@ -83,8 +87,8 @@ impl InternalProposer<'_> {
             return false;
         };
         let written = self.proposer.catch_and_roll_back(context, &mut draft, |context, draft| {
-            operations.iter().for_each(|operation| draft.write_internal(operation));
-            context.injected_panics.trigger(what.name());
+            operations.iter().for_each(|operation| draft.add_internal_operation(operation));
+            context.injected_panics.panic_if_scheduled(what.name());
         });
         let is_written = written.is_ok();
         self.record_attempt(context, what, written);
@@ -100,28 +104,28 @@ impl InternalProposer<'_> {
         result: Result<(), catch_panic::CaughtPanic>,
     ) {
         match result {
-            Ok(()) => self.backoffs.succeed(what),
+            Ok(()) => self.backoffs.record_success(what),
             Err(panic) => {
-                self.backoffs.fail(what, context.now);
+                self.backoffs.record_failure(what, context.now);
                 context.panics.record(PanicReport { operation: what.name(), lease: what.lease(), panic });
             }
         }
     }
 
     /// Gives the next inherited sessions one more TTL (`tracked_deadlines.rs`). They cannot expire before that.
-    fn propose_extensions(&mut self, context: &mut LeaderContext<'_>) {
-        if context.replica.can_write_essentials() {
+    fn propose_session_extensions(&mut self, context: &mut LeaderContext<'_>) {
+        if context.replica.can_write_essential_entries() {
             let sessions = self.proposer.next_inherited_sessions();
             if !sessions.is_empty() {
                 let extend = Operation::ExtendSessions(ExtendSessions { sessions });
-                self.propose_one(context, InternalOperation::ExtendSessions, &[extend]);
+                self.propose_internal_entry(context, InternalOperation::ExtendSessions, &[extend]);
             }
         }
     }
 
     /// Expires as many sessions as the size limit and CPU budget of one entry allow, but at least one.
-    fn propose_expiries(&mut self, context: &mut LeaderContext<'_>) {
-        let due = self.sessions_due(context);
+    fn propose_session_expiries(&mut self, context: &mut LeaderContext<'_>) {
+        let due = self.sessions_due_to_expire(context);
         let Some(mut draft) = (!due.is_empty()).then(|| self.proposer.new_draft(context)).flatten() else {
             return;
         };
@@ -130,12 +134,13 @@ impl InternalProposer<'_> {
             let what = InternalOperation::LeaseExpiry(session);
             let fits = self.proposer.catch_and_roll_back(context, &mut draft, |context, draft| {
                 let end = draft.machine.end_session_op(session, false);
-                context.budget.charge((1 + end.deleted.len()) * WORK_PER_WRITE);
+                context.budget.charge((1 + end.key_deletions.len()) * WORK_PER_WRITE);
                 let operation = Operation::EndSession(end);
-                let fits = draft.effects.is_empty() || draft.bytes + operation.bytes_max() <= bytes_max;
+                let fits =
+                    draft.effects.is_empty() || draft.bytes + operation.encoded_bytes_max() <= bytes_max;
                 if fits {
-                    draft.write_internal(&operation);
-                    context.injected_panics.trigger(what.name());
+                    draft.add_internal_operation(&operation);
+                    context.injected_panics.panic_if_scheduled(what.name());
                 }
                 fits
             });
@@ -153,7 +158,7 @@ impl InternalProposer<'_> {
 
     /// Returns the sessions whose TTL has elapsed. The list is empty while this broker rejects keep-alives, and for a
     /// grace period afterwards.
-    fn sessions_due(&self, context: &LeaderContext<'_>) -> Vec<ProducerId> {
+    fn sessions_due_to_expire(&self, context: &LeaderContext<'_>) -> Vec<ProducerId> {
         if !context.replica.may_expire_sessions(context.now) {
             return Vec::new();
         }
@@ -167,7 +172,7 @@ impl InternalProposer<'_> {
     fn next_feature_level(&self, context: &LeaderContext<'_>) -> Option<u16> {
         let members = context.state.machine().members().iter();
         let level = members.map(|entry| context.replica.feature_level_of(entry.member.id)).min()?;
-        (level > self.proposer.speculative_machine()?.level()).then_some(level)
+        (level > self.proposer.speculative_machine()?.feature_level()).then_some(level)
     }
 
     /// Proposes the retention operations that are due. After a panic, aborts the relocation so that it skips nothing.
@@ -177,7 +182,9 @@ impl InternalProposer<'_> {
             return;
         }
         let is_done = match catch_panic::catch(|| self.due_retention_operations(context)) {
-            Ok(operations) => operations.is_empty() || self.propose_one(context, what, &operations),
+            Ok(operations) => {
+                operations.is_empty() || self.propose_internal_entry(context, what, &operations)
+            }
             Err(panic) => {
                 self.record_attempt(context, what, Err(panic));
                 false
@@ -193,7 +200,7 @@ impl InternalProposer<'_> {
         let what = InternalOperation::TopicTrim;
         let Some(machine) = self.proposer.speculative_machine() else { return };
         let is_in_flight = self.proposer.speculative_index().is_some_and(|index| {
-            (context.state.index() + 1..=index).contains(&context.topic_trimmer.last_index)
+            (context.state.applied_index() + 1..=index).contains(&context.topic_trimmer.last_proposed_index)
         });
         let has_room =
             (self.proposer.window_bytes() > 0 || !is_in_flight) && context.replica.can_free_space();
@@ -206,8 +213,8 @@ impl InternalProposer<'_> {
         match catch_panic::catch(|| context.topic_trimmer.due_operations(applied, head, context.reads)) {
             Ok(Ok(trims)) if trims.is_empty() => {}
             Ok(Ok(trims)) => {
-                context.topic_trimmer.last_index = context.replica.next_index();
-                self.propose_one(context, what, &trims);
+                context.topic_trimmer.last_proposed_index = context.replica.next_index();
+                self.propose_internal_entry(context, what, &trims);
             }
             Ok(Err(error)) => context.halt(HaltReason::Log(error)),
             Err(panic) => self.record_attempt(context, what, Err(panic)),
@@ -222,7 +229,7 @@ impl InternalProposer<'_> {
         // that wait for them may write nothing.
         *self.must_finish_bulk_deletions &= machine.kv().pending_bulk_deletions() > 0;
         if *self.must_finish_bulk_deletions
-            && self.proposer.speculative_index() == Some(context.state.index())
+            && self.proposer.speculative_index() == Some(context.state.applied_index())
         {
             return vec![Operation::RelocateValues(RelocateValues::empty(false))];
         }

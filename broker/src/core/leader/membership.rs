@@ -72,7 +72,7 @@ pub(super) fn check_membership_change(
     let stays = |voter: &BrokerId| state.members().voters().any(|before| before == *voter);
     let successors: Vec<_> = voters.into_iter().filter(stays).collect();
     // If all voters are new, none can take over before the change is applied. Leadership is transferred afterwards.
-    if is_leaving(context, &after) && !successors.is_empty() {
+    if is_leaving_cluster(context, &after) && !successors.is_empty() {
         context.replica.transfer_leadership_to(context.now, successors);
         return Some(Rejection::Unavailable);
     }
@@ -90,13 +90,13 @@ pub(super) fn should_finish_membership_change(
     if !members.is_changing() || context.replica.is_changing_members() || is_under_way() {
         return false;
     }
-    let is_leaving = is_leaving(context, members);
+    let is_leaving = is_leaving_cluster(context, members);
     if is_leaving {
         context.replica.transfer_leadership_to(context.now, members.voters());
     }
     !is_leaving
 }
 
-fn is_leaving(context: &LeaderContext<'_>, members: &ClusterMembership) -> bool {
+fn is_leaving_cluster(context: &LeaderContext<'_>, members: &ClusterMembership) -> bool {
     !members.voters().any(|voter| voter == context.settings.broker)
 }

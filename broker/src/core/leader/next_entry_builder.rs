@@ -22,12 +22,12 @@ pub(super) struct EntryDraft {
     pub(super) effects: Vec<EntryEffect>,
     pub(super) bytes: usize,
     /// The values that the entry writes to keys, each with its byte position in the entry, in ascending order.
-    pub(super) values: Vec<(usize, Bytes)>,
+    pub(super) written_values: Vec<(usize, Bytes)>,
     pub(super) responses: Vec<(RequestOrigin, PendingResponse)>,
     /// Early acknowledgements, which are sent as soon as the entry is durable on the leader.
     pub(super) early_acks: Vec<(RequestOrigin, Response)>,
     /// The sessions whose keep-alives `responses` confirm, with or without an effect.
-    pub(super) renewed: Vec<ProducerId>,
+    pub(super) renewed_sessions: Vec<ProducerId>,
 }
 
 impl EntryDraft {
@@ -36,19 +36,27 @@ impl EntryDraft {
         let mut machine = head.clone();
         let follows = machine.begin_entry(index, log_time_ms, wall_ms);
         debug_assert!(follows, "a leader's clock continues from the log time of the last entry");
-        let (effects, values, responses, early_acks, renewed) = Default::default();
-        Self { machine, effects, bytes: ENTRY_DATA_HEADER_BYTES, values, responses, early_acks, renewed }
+        let (effects, written_values, responses, early_acks, renewed_sessions) = Default::default();
+        Self {
+            machine,
+            effects,
+            bytes: ENTRY_DATA_HEADER_BYTES,
+            written_values,
+            responses,
+            early_acks,
+            renewed_sessions,
+        }
     }
 
     /// Adds an effect to the entry and applies it to the draft's state. Returns the response for the client.
-    pub(super) fn write(&mut self, mut effect: EntryEffect) -> Response {
-        self.bytes += effect.bytes();
+    pub(super) fn add_effect(&mut self, mut effect: EntryEffect) -> Response {
+        self.bytes += effect.encoded_bytes();
         assert!(self.bytes <= ENTRY_BYTES_MAX, "no follower accepts an entry of {} bytes", self.bytes);
-        effect.set_end_position(self.bytes);
+        effect.set_end_byte_offset(self.bytes);
         if let EntryEffect::Commit(done) = &effect
             && !done.op.values.is_empty()
         {
-            self.values.push((done.op.values_at, done.op.values.clone()));
+            self.written_values.push((done.op.values_byte_offset, done.op.values.clone()));
         }
         let response = self.machine.apply_unchecked(&effect);
         inject_bug!(OperationPanics, panic_at_marked_keys(&effect));
@@ -57,20 +65,25 @@ impl EntryDraft {
     }
 
     /// Evaluates an operation that the leader itself issues, and adds it to the entry if it changes the state.
-    pub(super) fn write_internal(&mut self, operation: &Operation) {
+    pub(super) fn add_internal_operation(&mut self, operation: &Operation) {
         if let EvaluationResult::Write(effect) = self.machine.evaluate(operation) {
-            self.write(effect);
+            self.add_effect(effect);
         }
     }
 
     /// Keeps only the first `kept` effects, and rebuilds the state from `head`. The responses are kept.
     pub(super) fn roll_back(&mut self, kept: usize, head: &StateMachine) {
-        let mut rebuilt =
-            Self::new(head, self.machine.index(), self.machine.log_time_ms(), self.machine.wall_ms());
-        self.effects.drain(..).take(kept).for_each(|effect| _ = rebuilt.write(effect));
+        let mut rebuilt = Self::new(
+            head,
+            self.machine.entry_index(),
+            self.machine.log_time_ms(),
+            self.machine.entry_wall_ms(),
+        );
+        self.effects.drain(..).take(kept).for_each(|effect| _ = rebuilt.add_effect(effect));
         inject_bug!(DraftNotRebuilt, rebuilt.machine = self.machine.clone());
         self.machine = rebuilt.machine;
-        (self.effects, self.bytes, self.values) = (rebuilt.effects, rebuilt.bytes, rebuilt.values);
+        (self.effects, self.bytes, self.written_values) =
+            (rebuilt.effects, rebuilt.bytes, rebuilt.written_values);
     }
 }
 
@@ -80,7 +93,7 @@ fn panic_at_marked_keys(effect: &EntryEffect) {
     use sequor_protocol::KeyRange;
     use sequor_state::keys::kv::KeyWrite;
 
-    for written in effect.key_changes().iter().flat_map(|change| change.written) {
+    for written in effect.key_changes().iter().flat_map(|change| change.key_writes) {
         match written {
             KeyWrite::Put { key, .. } => assert!(key != "panic/put", "an injected bug"),
             KeyWrite::Delete { keys, .. } => {

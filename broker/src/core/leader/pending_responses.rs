@@ -34,7 +34,7 @@ pub(in crate::core) enum PendingResponse {
 
 impl PendingResponse {
     /// Returns the rejection to send instead if the broker loses leadership first.
-    fn on_leadership_lost(self, leader: Option<BrokerId>) -> Response {
+    fn into_leadership_lost_response(self, leader: Option<BrokerId>) -> Response {
         Response::Rejected(match self {
             Self::Write(_) => Rejection::OutcomeUnknown,
             Self::NoWrite(_) | Self::Read(_) => Rejection::NotLeader { leader },
@@ -45,14 +45,14 @@ impl PendingResponse {
 /// All responses that have not been sent yet.
 #[derive(Debug, Default)]
 pub(in crate::core) struct PendingResponses {
-    entries: BTreeMap<Index, (Term, Vec<(RequestOrigin, PendingResponse)>)>,
+    awaiting_commit: BTreeMap<Index, (Term, Vec<(RequestOrigin, PendingResponse)>)>,
     /// The index up to which the responses of committed entries have been released. Only reads remain in `entries` up
     /// to there.
     released_index: Index,
     /// Early acknowledgements, which are sent as soon as the entry is durable on the leader.
     early_acks: BTreeMap<Index, (Term, Vec<(RequestOrigin, Response)>)>,
-    rounds: VecDeque<ReadIndexRound>,
-    last_round: u64,
+    read_index_rounds: VecDeque<ReadIndexRound>,
+    last_round_number: u64,
 }
 
 /// The responses of one event-loop iteration that wait for a ReadIndex round.
@@ -69,7 +69,7 @@ struct ReadIndexRound {
 impl PendingResponses {
     /// Returns whether no response is pending.
     pub(in crate::core) fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.early_acks.is_empty() && self.rounds.is_empty()
+        self.awaiting_commit.is_empty() && self.early_acks.is_empty() && self.read_index_rounds.is_empty()
     }
 
     /// Holds responses until the entry proposed at `index` and `term` is committed.
@@ -79,7 +79,7 @@ impl PendingResponses {
         term: Term,
         responses: Vec<(RequestOrigin, PendingResponse)>,
     ) {
-        let clash = self.entries.insert(index, (term, responses));
+        let clash = self.awaiting_commit.insert(index, (term, responses));
         debug_assert!(clash.is_none(), "two proposals of one leader at index {index}");
     }
 
@@ -97,7 +97,7 @@ impl PendingResponses {
 
     /// Removes and returns the early acknowledgements of all entries up to `durable`. Drops those whose clients already
     /// have the final response.
-    pub(in crate::core) fn take_synced(
+    pub(in crate::core) fn take_synced_acks(
         &mut self,
         durable: Index,
         term: impl Fn(Index) -> Option<Term>,
@@ -118,16 +118,21 @@ impl PendingResponses {
         required_index: Index,
         responses: Vec<(RequestOrigin, PendingResponse)>,
     ) -> u64 {
-        self.last_round += 1;
-        let number = self.last_round;
-        self.rounds.push_back(ReadIndexRound { number, required_index, is_confirmed: false, responses });
+        self.last_round_number += 1;
+        let number = self.last_round_number;
+        self.read_index_rounds.push_back(ReadIndexRound {
+            number,
+            required_index,
+            is_confirmed: false,
+            responses,
+        });
         number
     }
 
     /// Records that a ReadIndex round has completed: it confirms the leader and the commit index `commit` as of its
     /// start. It also confirms earlier rounds, whose messages may have been lost.
     pub(in crate::core) fn confirm_round(&mut self, number: u64, commit: Index) {
-        let earlier = self.rounds.iter_mut().take_while(|round| round.number <= number);
+        let earlier = self.read_index_rounds.iter_mut().take_while(|round| round.number <= number);
         for round in earlier.filter(|round| !round.is_confirmed) {
             (round.is_confirmed, round.required_index) = (true, round.required_index.max(commit));
         }
@@ -135,7 +140,7 @@ impl PendingResponses {
 
     /// Returns whether a response waits for a ReadIndex round that has not completed.
     pub(in crate::core) fn has_unconfirmed_round(&self) -> bool {
-        self.rounds.back().is_some_and(|round| !round.is_confirmed)
+        self.read_index_rounds.back().is_some_and(|round| !round.is_confirmed)
     }
 
     /// Removes and returns the responses of all entries up to `commit`. Reads keep waiting until their entry is
@@ -152,7 +157,8 @@ impl PendingResponses {
         if commit <= self.released_index {
             return released;
         }
-        for (index, (expected, responses)) in self.entries.range_mut(self.released_index + 1..=commit) {
+        for (index, (expected, responses)) in self.awaiting_commit.range_mut(self.released_index + 1..=commit)
+        {
             let is_replaced = term(*index) != Some(*expected);
             inject_bug!(WaiterByIndex, let is_replaced = false);
             if is_replaced {
@@ -169,9 +175,12 @@ impl PendingResponses {
     }
 
     /// Removes and returns the reads that waited for the entry at `index`, which is now applied.
-    pub(in crate::core) fn take_applied(&mut self, index: Index) -> Vec<(RequestOrigin, PendingResponse)> {
+    pub(in crate::core) fn take_applied_reads(
+        &mut self,
+        index: Index,
+    ) -> Vec<(RequestOrigin, PendingResponse)> {
         debug_assert!(index <= self.released_index, "an applied entry is committed");
-        self.entries.remove(&index).map(|(_, reads)| reads).unwrap_or_default()
+        self.awaiting_commit.remove(&index).map(|(_, reads)| reads).unwrap_or_default()
     }
 
     /// Removes and returns the responses whose ReadIndex round is confirmed and whose required index is applied.
@@ -180,8 +189,12 @@ impl PendingResponses {
         applied: Index,
     ) -> Vec<(RequestOrigin, PendingResponse)> {
         let mut released = Vec::new();
-        while self.rounds.front().is_some_and(|round| round.is_confirmed && round.required_index <= applied) {
-            released.extend(self.rounds.pop_front().into_iter().flat_map(|round| round.responses));
+        while self
+            .read_index_rounds
+            .front()
+            .is_some_and(|round| round.is_confirmed && round.required_index <= applied)
+        {
+            released.extend(self.read_index_rounds.pop_front().into_iter().flat_map(|round| round.responses));
         }
         released
     }
@@ -196,9 +209,10 @@ impl PendingResponses {
         self.early_acks.clear();
         let first_lost = commit + 1;
         inject_bug!(WaiterByIndex, let first_lost = Index::MAX);
-        let above = self.entries.split_off(&first_lost);
+        let above = self.awaiting_commit.split_off(&first_lost);
         let entries = above.into_values().flat_map(|(_, responses)| responses);
-        let proofs = std::mem::take(&mut self.rounds).into_iter().flat_map(|round| round.responses);
+        let proofs =
+            std::mem::take(&mut self.read_index_rounds).into_iter().flat_map(|round| round.responses);
         leadership_lost_responses(entries.chain(proofs).collect(), leader).collect()
     }
 }
@@ -216,5 +230,7 @@ fn leadership_lost_responses(
     responses: Vec<(RequestOrigin, PendingResponse)>,
     leader: Option<BrokerId>,
 ) -> impl Iterator<Item = (RequestOrigin, Response)> {
-    responses.into_iter().map(move |(caller, pending)| (caller, pending.on_leadership_lost(leader)))
+    responses
+        .into_iter()
+        .map(move |(caller, pending)| (caller, pending.into_leadership_lost_response(leader)))
 }

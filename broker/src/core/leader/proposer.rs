@@ -82,12 +82,12 @@ impl Proposer {
         self.window.record_commit(context.now, commit, context.replica.election_timeout_us());
         inject_bug!(SpeculativeStateDroppedAtCommit, self.speculative.take_if(|head| head.index <= commit));
 
-        if context.replica.can_evaluate() && self.speculative.is_none() {
+        if context.replica.can_evaluate_requests() && self.speculative.is_none() {
             context.replica.cap_session_grace(context.now, context.state.machine());
             self.speculative = Some(SpeculativeState {
-                index: context.state.index(),
+                index: context.state.applied_index(),
                 machine: context.state.machine().clone(),
-                cloned_at: context.state.index(),
+                cloned_at: context.state.applied_index(),
                 kv_views: VecDeque::new(),
             });
         }
@@ -99,7 +99,7 @@ impl Proposer {
             self.speculative_machine()?,
             context.replica.next_index(),
             context.log_time_ms(),
-            u64::try_from(context.replica.agreed_ms()).unwrap_or_default(),
+            u64::try_from(context.replica.agreed_wall_ms()).unwrap_or_default(),
         ))
     }
 
@@ -138,7 +138,7 @@ impl Proposer {
         let Some(head) = &mut self.speculative else { return };
         let log_time_ms = draft.machine.log_time_ms();
         if draft.effects.is_empty() {
-            self.deadlines.renew(&draft.renewed, head.machine.sessions(), log_time_ms);
+            self.deadlines.renew(&draft.renewed_sessions, head.machine.sessions(), log_time_ms);
             if !draft.responses.is_empty() {
                 inject_bug!(LeaderSkipsReadIndex, {
                     let round = context.pending_responses.wait_for_read_index(0, draft.responses);
@@ -151,8 +151,11 @@ impl Proposer {
         }
 
         let expected = (context.replica.next_index(), self.term);
-        let header =
-            EntryDataHeader { level: draft.machine.level(), log_time_ms, wall_ms: draft.machine.wall_ms() };
+        let header = EntryDataHeader {
+            feature_level: draft.machine.feature_level(),
+            log_time_ms,
+            wall_ms: draft.machine.entry_wall_ms(),
+        };
         let entry = entry_effects::encode(header, &draft.effects);
         let Some((index, term)) =
             context.replica.propose(entry, head.machine.members(), draft.machine.members())
@@ -177,10 +180,10 @@ impl Proposer {
         for effect in &draft.effects {
             if let EntryEffect::EndSession(end) = effect {
                 self.deadlines.remove(end.op.session);
-                backoffs.succeed(InternalOperation::LeaseExpiry(end.op.session));
+                backoffs.record_success(InternalOperation::LeaseExpiry(end.op.session));
             }
         }
-        self.deadlines.renew(&draft.renewed, head.machine.sessions(), log_time_ms);
+        self.deadlines.renew(&draft.renewed_sessions, head.machine.sessions(), log_time_ms);
 
         count_proposal(context.counters, &draft.effects);
         context.pending_responses.wait_for_fsync(index, term, draft.early_acks);
@@ -197,7 +200,8 @@ impl Proposer {
     /// Checks that the speculative state equals the applied state once all proposed entries are applied (invariant 1 of
     /// `BrokerCore`). Periodically makes the two states share their memory again.
     pub(super) fn reconcile_speculative_state(&mut self, applied: &AppliedState) {
-        let Some(head) = self.speculative.as_mut().filter(|head| head.index == applied.index()) else {
+        let Some(head) = self.speculative.as_mut().filter(|head| head.index == applied.applied_index())
+        else {
             return;
         };
         debug_assert_eq!(
@@ -215,25 +219,25 @@ impl Proposer {
     /// Returns the next sessions that an earlier leader tracked, and that this leader has to extend.
     pub(super) fn next_inherited_sessions(&mut self) -> Vec<ProducerId> {
         let Some(head) = &self.speculative else { return Vec::new() };
-        self.deadlines.next_inherited(head.machine.sessions())
+        self.deadlines.next_inherited_sessions(head.machine.sessions())
     }
 
     /// Iterates over the sessions whose tracked or logged deadline has passed.
     pub(super) fn expired_sessions(&self, log_time_ms: u64) -> impl Iterator<Item = ProducerId> {
         self.speculative.iter().flat_map(move |head| {
-            self.deadlines.expired(log_time_ms).chain(head.machine.expired_sessions(log_time_ms))
+            self.deadlines.expired_sessions(log_time_ms).chain(head.machine.expired_sessions(log_time_ms))
         })
     }
 
     /// Returns the log time at which the next tracked session has to be extended or expired.
     pub(in crate::core) fn next_session_entry_ms(&self) -> Option<u64> {
-        self.deadlines.next_entry_ms()
+        self.deadlines.next_entry_due_ms()
     }
 
     /// Updates a listing of leases with the deadlines that only the leader knows.
     pub(in crate::core) fn correct_lease_listing(&self, listing: &mut ListLeasesResponse, log_time_ms: u64) {
         if let Some(machine) = self.speculative_machine() {
-            self.deadlines.correct_listing(listing, machine.sessions(), log_time_ms);
+            self.deadlines.correct_listed_ttls(listing, machine.sessions(), log_time_ms);
         }
     }
 }
@@ -243,7 +247,7 @@ fn count_proposal(counters: &mut BrokerCounters, effects: &[EntryEffect]) {
     for effect in effects {
         if let EntryEffect::Append(written) = effect {
             counters.batches += 1;
-            counters.records += u64::from(written.op.batch.count());
+            counters.records += u64::from(written.op.batch.record_count());
         }
     }
 }

@@ -26,12 +26,12 @@ pub(in crate::core) struct QueuedRequest {
     pub(in crate::core) caller: RequestOrigin,
     pub(in crate::core) deadline: MonotonicTime,
     pub(in crate::core) read_consistency: ReadConsistency,
-    pub(in crate::core) tokens: Vec<Token>,
+    pub(in crate::core) fencing_tokens: Vec<Token>,
     pub(in crate::core) retries: DiskReadRetries,
     /// Whether the client also wants an early acknowledgement, as soon as the write is durable on the leader.
-    pub(in crate::core) early_ack: bool,
+    pub(in crate::core) wants_early_ack: bool,
     /// The name of the request type.
-    pub(in crate::core) name: &'static str,
+    pub(in crate::core) type_name: &'static str,
     pub(in crate::core) request: DecodedRequest,
 }
 
@@ -55,7 +55,7 @@ impl DecodedRequest {
     }
 
     /// Returns the number of bytes that the request counts towards the queue's size.
-    fn bytes(&self) -> usize {
+    fn queued_bytes(&self) -> usize {
         REQUEST_OVERHEAD_BYTES + self.data_bytes()
     }
 
@@ -64,7 +64,7 @@ impl DecodedRequest {
         match self {
             // A lease revocation has no data: its entry lists the lease's keys, but its request does not.
             Self::Write(Operation::Revoke(_)) | Self::Read(_) => 0,
-            Self::Write(operation) => operation.bytes_max(),
+            Self::Write(operation) => operation.encoded_bytes_max(),
         }
     }
 
@@ -93,12 +93,12 @@ pub(in crate::core) struct RequestQueue {
     ready_bytes: usize,
     throttled: FairQueue<QueuedRequest>,
     /// Bytes that became ready in excess of the commit window since it last had room.
-    overdraft_bytes: usize,
-    parked: BTreeMap<ProducerId, VecDeque<QueuedRequest>>,
+    bytes_over_window: usize,
+    parked_by_producer: BTreeMap<ProducerId, VecDeque<QueuedRequest>>,
     /// The producers that are parked until a stream has capacity.
     awaiting_capacity: Vec<(StreamId, ProducerId)>,
     /// Total size of all requests in bytes, including throttled and parked ones.
-    bytes: usize,
+    total_bytes: usize,
 }
 
 impl RequestQueue {
@@ -108,19 +108,20 @@ impl RequestQueue {
         mut request: QueuedRequest,
         window_bytes: usize,
     ) -> Result<(), Rejection> {
-        let bytes = request.request.bytes();
+        let bytes = request.request.queued_bytes();
         let is_keep_alive = matches!(request.request, DecodedRequest::Write(Operation::KeepAlive(_)));
-        if self.bytes + bytes > QUEUED_BYTES_MAX && !is_keep_alive {
+        if self.total_bytes + bytes > QUEUED_BYTES_MAX && !is_keep_alive {
             return Err(Rejection::Busy { limit_bytes: QUEUED_BYTES_MAX as u64 });
         }
-        self.bytes += bytes;
+        self.total_bytes += bytes;
         let (stream, data_bytes) = (request.caller.stream, request.request.data_bytes());
         let has_room = self.throttled.is_empty() && self.ready_bytes < window_bytes;
         if has_room || is_keep_alive {
             self.push_ready(request);
-        } else if !self.throttled.contains(stream) && self.overdraft_bytes + data_bytes <= OVERDRAFT_BYTES_MAX
+        } else if !self.throttled.contains(stream)
+            && self.bytes_over_window + data_bytes <= OVERDRAFT_BYTES_MAX
         {
-            self.overdraft_bytes += data_bytes;
+            self.bytes_over_window += data_bytes;
             self.push_ready(request);
         } else {
             // A producer restarts the timeout of a batch whenever an earlier one is acknowledged. If the batch expired
@@ -136,7 +137,7 @@ impl RequestQueue {
     /// Drops the throttled requests of a stream that has closed. Otherwise they could follow the client's retries.
     pub(in crate::core) fn handle_stream_closed(&mut self, stream: StreamId) {
         for dropped in self.throttled.remove_stream(stream) {
-            self.bytes -= dropped.request.bytes();
+            self.total_bytes -= dropped.request.queued_bytes();
         }
     }
 
@@ -146,9 +147,9 @@ impl RequestQueue {
     }
 
     /// Makes throttled requests ready until the ready ones fill the `window_bytes` that are free in the commit window.
-    pub(in crate::core) fn release(&mut self, window_bytes: usize) {
+    pub(in crate::core) fn release_throttled(&mut self, window_bytes: usize) {
         while self.ready_bytes < window_bytes {
-            self.overdraft_bytes = 0;
+            self.bytes_over_window = 0;
             let Some(request) = self.throttled.pop() else { break };
             self.push_ready(request);
         }
@@ -157,7 +158,7 @@ impl RequestQueue {
     /// Removes the next ready request.
     pub(in crate::core) fn pop(&mut self) -> Option<QueuedRequest> {
         let request = self.ready.pop_front()?;
-        self.bytes -= request.request.bytes();
+        self.total_bytes -= request.request.queued_bytes();
         self.ready_bytes -= request.request.data_bytes();
         Some(request)
     }
@@ -166,11 +167,11 @@ impl RequestQueue {
         self.ready.is_empty() && self.throttled.is_empty()
     }
 
-    /// Parks a request until [`RequestQueue::resume`] is called for its producer. The producer's later writes wait
+    /// Parks a request until [`RequestQueue::resume_producer`] is called for its producer. The producer's later writes wait
     /// behind it.
     pub(in crate::core) fn park(&mut self, producer: ProducerId, request: QueuedRequest) {
-        self.bytes += request.request.bytes();
-        self.parked.entry(producer).or_default().push_back(request);
+        self.total_bytes += request.request.queued_bytes();
+        self.parked_by_producer.entry(producer).or_default().push_back(request);
     }
 
     /// Parks a request until its stream has capacity for a response.
@@ -184,19 +185,19 @@ impl RequestQueue {
         let waiting = std::mem::take(&mut self.awaiting_capacity);
         for (stream, producer) in waiting {
             match has_capacity(stream) {
-                true => self.resume(producer),
+                true => self.resume_producer(producer),
                 false => self.awaiting_capacity.push((stream, producer)),
             }
         }
     }
 
     pub(in crate::core) fn parked_producer(&self, task: &DecodedRequest) -> Option<ProducerId> {
-        task.producer().filter(|producer| self.parked.contains_key(producer))
+        task.producer().filter(|producer| self.parked_by_producer.contains_key(producer))
     }
 
     /// Moves a producer's parked requests back to the front of the queue.
-    pub(in crate::core) fn resume(&mut self, producer: ProducerId) {
-        for request in self.parked.remove(&producer).into_iter().flatten().rev() {
+    pub(in crate::core) fn resume_producer(&mut self, producer: ProducerId) {
+        for request in self.parked_by_producer.remove(&producer).into_iter().flatten().rev() {
             self.ready_bytes += request.request.data_bytes();
             self.ready.push_front(request);
         }
@@ -204,10 +205,10 @@ impl RequestQueue {
 
     /// Makes all parked and throttled requests ready, because this broker is no longer the leader.
     pub(in crate::core) fn resume_all(&mut self) {
-        while let Some((_, parked)) = self.parked.pop_first() {
+        while let Some((_, parked)) = self.parked_by_producer.pop_first() {
             parked.into_iter().for_each(|request| self.push_ready(request));
         }
-        self.release(usize::MAX);
+        self.release_throttled(usize::MAX);
     }
 
     /// Returns whether the next request is a membership change. That needs its own entry, because Raft treats it
@@ -221,7 +222,7 @@ impl RequestQueue {
 
     pub(in crate::core) fn next_entry_bytes(&self) -> Option<usize> {
         self.ready.front().map(|request| match &request.request {
-            DecodedRequest::Write(operation) => operation.bytes_max() + operation.audit_bytes_max(),
+            DecodedRequest::Write(operation) => operation.encoded_bytes_max() + operation.audit_bytes_max(),
             DecodedRequest::Read(_) => 0,
         })
     }

@@ -48,16 +48,16 @@ pub(super) struct PanicBackoffs(BTreeMap<InternalOperation, (MonotonicTime, u64)
 
 impl PanicBackoffs {
     /// Returns whether the leader may attempt this operation now.
-    pub(super) fn allow(&self, operation: InternalOperation, now: MonotonicTime) -> bool {
+    pub(super) fn may_attempt(&self, operation: InternalOperation, now: MonotonicTime) -> bool {
         self.0.get(&operation).is_none_or(|(retry_at, _)| *retry_at <= now)
     }
 
-    pub(super) fn fail(&mut self, operation: InternalOperation, now: MonotonicTime) {
+    pub(super) fn record_failure(&mut self, operation: InternalOperation, now: MonotonicTime) {
         let pause_us = self.0.get(&operation).map_or(DELAY_US_MIN, |(_, last)| (last * 2).min(DELAY_US_MAX));
         self.0.insert(operation, (now + pause_us, pause_us));
     }
 
-    pub(super) fn succeed(&mut self, operation: InternalOperation) {
+    pub(super) fn record_success(&mut self, operation: InternalOperation) {
         self.0.remove(&operation);
     }
 

@@ -21,28 +21,32 @@ const EXTENSIONS_PER_ENTRY_MAX: usize = 1024;
 /// The deadline, in log time, of each tracked session that was renewed in this leader's term.
 ///
 /// Invariants:
-/// 1. `by_deadline` holds exactly the sessions of `by_id`. They are tracked in the speculative state.
-/// 2. Every other tracked session is inherited. Its id is at least `inherited_from`.
+/// 1. `by_deadline` holds exactly the sessions of `deadline_ms_by_session`. They are tracked in the speculative state.
+/// 2. Every other tracked session is inherited. Its id is at least `next_inherited_id`.
 #[derive(Debug)]
 pub(super) struct TrackedDeadlines {
-    by_id: BTreeMap<ProducerId, u64>,
+    deadline_ms_by_session: BTreeMap<ProducerId, u64>,
     by_deadline: BTreeSet<(u64, ProducerId)>,
     /// `None` once no inherited session is left.
-    inherited_from: Option<ProducerId>,
+    next_inherited_id: Option<ProducerId>,
 }
 
 impl TrackedDeadlines {
     pub(super) fn new() -> Self {
-        Self { by_id: BTreeMap::new(), by_deadline: BTreeSet::new(), inherited_from: Some(ProducerId(0)) }
+        Self {
+            deadline_ms_by_session: BTreeMap::new(),
+            by_deadline: BTreeSet::new(),
+            next_inherited_id: Some(ProducerId(0)),
+        }
     }
 
     /// Records keep-alives at this log time. Ignores the sessions that are not tracked in `sessions`.
     pub(super) fn renew(&mut self, renewed: &[ProducerId], sessions: &SessionTable, log_time_ms: u64) {
         for &id in renewed {
             let Some(ttl_ms) = sessions.tracked_ttl_ms(id) else { continue };
-            inject_bug!(StaleExpiry if self.by_id.contains_key(&id), continue);
+            inject_bug!(StaleExpiry if self.deadline_ms_by_session.contains_key(&id), continue);
             let deadline_ms = log_time_ms.saturating_add(ttl_ms);
-            if let Some(earlier_ms) = self.by_id.insert(id, deadline_ms) {
+            if let Some(earlier_ms) = self.deadline_ms_by_session.insert(id, deadline_ms) {
                 self.by_deadline.remove(&(earlier_ms, id));
             }
             self.by_deadline.insert((deadline_ms, id));
@@ -51,49 +55,49 @@ impl TrackedDeadlines {
 
     /// Forgets a session that has ended.
     pub(super) fn remove(&mut self, id: ProducerId) {
-        if let Some(deadline_ms) = self.by_id.remove(&id) {
+        if let Some(deadline_ms) = self.deadline_ms_by_session.remove(&id) {
             self.by_deadline.remove(&(deadline_ms, id));
         }
     }
 
     /// Returns the sessions whose deadlines have passed at this log time, earliest deadline first.
-    pub(super) fn expired(&self, log_time_ms: u64) -> impl Iterator<Item = ProducerId> {
+    pub(super) fn expired_sessions(&self, log_time_ms: u64) -> impl Iterator<Item = ProducerId> {
         self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= log_time_ms).map(|(_, id)| *id)
     }
 
     /// Returns the log time at which a tracked session next needs an entry, to expire it or to extend it.
-    pub(super) fn next_entry_ms(&self) -> Option<u64> {
-        self.inherited_from.map(|_| 0).or_else(|| self.by_deadline.first().map(|(deadline, _)| *deadline))
+    pub(super) fn next_entry_due_ms(&self) -> Option<u64> {
+        self.next_inherited_id.map(|_| 0).or_else(|| self.by_deadline.first().map(|(deadline, _)| *deadline))
     }
 
     /// Returns the next inherited sessions. It returns them again until `sessions` shows that they are extended,
     /// because Raft may drop a proposal.
-    pub(super) fn next_inherited(&mut self, sessions: &SessionTable) -> Vec<ProducerId> {
-        let Some(from) = self.inherited_from else { return Vec::new() };
+    pub(super) fn next_inherited_sessions(&mut self, sessions: &SessionTable) -> Vec<ProducerId> {
+        let Some(from) = self.next_inherited_id else { return Vec::new() };
         inject_bug!(TtlRestartedAtElection, {
-            self.inherited_from = None;
+            self.next_inherited_id = None;
             return sessions
                 .iter_from(from)
                 .map(|(id, _)| id)
-                .filter(|id| !self.by_id.contains_key(id))
+                .filter(|id| !self.deadline_ms_by_session.contains_key(id))
                 .collect();
         });
-        let mut tracked = sessions.tracked_from(from);
+        let mut tracked = sessions.tracked_ids_from(from);
         let examined = tracked.by_ref().take(EXTENSIONS_PER_ENTRY_MAX);
-        let inherited: Vec<_> = examined.filter(|id| !self.by_id.contains_key(id)).collect();
-        self.inherited_from = inherited.first().copied().or_else(|| tracked.next());
+        let inherited: Vec<_> = examined.filter(|id| !self.deadline_ms_by_session.contains_key(id)).collect();
+        self.next_inherited_id = inherited.first().copied().or_else(|| tracked.next());
         inherited
     }
 
     /// Corrects the remaining TTLs in a listing of the applied state. `sessions` are those of the speculative state.
-    pub(super) fn correct_listing(
+    pub(super) fn correct_listed_ttls(
         &self,
         listing: &mut ListLeasesResponse,
         sessions: &SessionTable,
         log_time_ms: u64,
     ) {
         for lease in &mut listing.leases {
-            if let Some(deadline_ms) = self.by_id.get(&lease.session) {
+            if let Some(deadline_ms) = self.deadline_ms_by_session.get(&lease.session) {
                 lease.remaining_ms = deadline_ms.saturating_sub(log_time_ms);
             } else if !sessions.is_alive(lease.session) {
                 lease.remaining_ms = 0;

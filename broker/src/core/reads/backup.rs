@@ -39,12 +39,12 @@ const CHUNK_ENTRIES_MAX: u64 = 4096;
 #[derive(Debug, Default)]
 pub(super) struct BackupSender {
     /// The checkpoint that is being sent, and when it is evicted.
-    checkpoint: Option<(Snapshot, MonotonicTime)>,
-    task: Option<BackupReadTask>,
+    cached_checkpoint: Option<(Snapshot, MonotonicTime)>,
+    pending_task: Option<BackupReadTask>,
     /// Whether another thread is reading a chunk.
     is_reading: bool,
     /// The chunk requests that wait for the current disk read to finish.
-    waiting: Vec<(RequestOrigin, BackupChunkRequest)>,
+    waiting_requests: Vec<(RequestOrigin, BackupChunkRequest)>,
 }
 
 /// A task that reads one chunk of a backup, on a thread that may block. The driver then calls
@@ -82,12 +82,12 @@ impl BackupReadTask {
     pub fn run(&self) -> BackupReadResult {
         let data = match &self.source {
             ChunkSource::Checkpoint { disk, first } => {
-                ChunkData::Checkpoint(Snapshot::oldest(&**disk, *first).ok().flatten())
+                ChunkData::Checkpoint(Snapshot::load_oldest(&**disk, *first).ok().flatten())
             }
             ChunkSource::Log(extraction) => {
                 let (extract, chunk) = &**extraction;
                 ChunkData::Log(extract.run().map(|(before, next, entries)| {
-                    let (term, chain) = (before.term, before.chain);
+                    let (term, chain) = (before.term, before.chained_crc);
                     LogChunk { next, term, chain, entries, ..chunk.clone() }
                 }))
             }
@@ -97,10 +97,10 @@ impl BackupReadTask {
 }
 
 fn checkpoint_chunk(image: &Snapshot, at: u64) -> CheckpointChunk {
-    let (content, needs) = (&image.content, image.prev_entry.index + 1);
+    let (content, needs) = (&image.checkpoint_data, image.prev_entry.index + 1);
     let begin = usize::try_from(at).unwrap_or(usize::MAX).min(content.len());
     let bytes = content.slice(begin..content.len().min(begin + CHUNK_BYTES));
-    CheckpointChunk { index: image.index, first_needed_index: needs, total: content.len() as u64, bytes }
+    CheckpointChunk { index: image.last_index, first_needed_index: needs, total: content.len() as u64, bytes }
 }
 
 impl BrokerCore {
@@ -119,12 +119,12 @@ impl BrokerCore {
 impl BackupSender {
     /// Evicts the cached checkpoint if it has not been requested recently.
     pub(super) fn evict_expired(&mut self, now: MonotonicTime) {
-        self.checkpoint.take_if(|(_, until)| *until < now);
+        self.cached_checkpoint.take_if(|(_, until)| *until < now);
     }
 
     /// Returns the next read of a backup chunk.
     pub(super) fn next_task(&mut self) -> Option<BackupReadTask> {
-        self.task.take()
+        self.pending_task.take()
     }
 
     /// Handles a completed read and returns its response. Requeues the requests that waited for it in `queue`.
@@ -139,13 +139,13 @@ impl BackupSender {
         queue: &mut ReadQueue,
     ) -> Result<(RequestOrigin, Response), HaltReason> {
         self.is_reading = false;
-        for (caller, request) in std::mem::take(&mut self.waiting) {
+        for (caller, request) in std::mem::take(&mut self.waiting_requests) {
             queue.push(caller, ReadRequest::Plain(request.into()), DiskReadRetries::default());
         }
         let response = match data {
             ChunkData::Checkpoint(image) => {
                 let chunk = image.as_ref().map(|image| checkpoint_chunk(image, 0));
-                self.checkpoint = image.map(|image| (image, now + CHECKPOINT_CACHE_US));
+                self.cached_checkpoint = image.map(|image| (image, now + CHECKPOINT_CACHE_US));
                 Response::BackupChunk(BackupChunkResponse::Checkpoint(chunk.unwrap_or_default()))
             }
             ChunkData::Log(chunk) => Response::BackupChunk(BackupChunkResponse::Log(chunk?)),
@@ -172,9 +172,9 @@ impl BackupSender {
             }
             BackupChunkRequest::Release { .. } => return ready(BackupChunkResponse::Released),
             BackupChunkRequest::Checkpoint { index, at } => {
-                self.checkpoint.take_if(|(cached, _)| cached.prev_entry.index + 1 < first);
-                match &mut self.checkpoint {
-                    Some((cached, until)) if index.is_none_or(|index| index == cached.index) => {
+                self.cached_checkpoint.take_if(|(cached, _)| cached.prev_entry.index + 1 < first);
+                match &mut self.cached_checkpoint {
+                    Some((cached, until)) if index.is_none_or(|index| index == cached.last_index) => {
                         *until = now + CHECKPOINT_CACHE_US;
                         return ready(BackupChunkResponse::Checkpoint(checkpoint_chunk(cached, at)));
                     }
@@ -185,13 +185,13 @@ impl BackupSender {
                 }
             }
             BackupChunkRequest::Log { from, until } => {
-                let last = applied.state.index();
+                let last = applied.state.applied_index();
                 let until = if from < first { 0 } else { until };
                 // An entry can be applied before it is on this broker's disk, from which the task reads.
-                let from = from.min(last.min(log.durable()) + 1).max(first);
+                let from = from.min(last.min(log.durable_index()) + 1).max(first);
                 let until = last.min(until).saturating_add(1).clamp(from, from + CHUNK_ENTRIES_MAX);
                 let extract = log.serialize_task(from, until, CHUNK_BYTES);
-                let holds = applied.machine().log_end(timeline);
+                let holds = applied.machine().log_bounds(timeline);
                 let chunk = LogChunk {
                     first,
                     last,
@@ -205,8 +205,10 @@ impl BackupSender {
             }
         };
         match self.is_reading {
-            true => self.waiting.push((caller, request)),
-            false => (self.is_reading, self.task) = (true, Some(BackupReadTask { caller, source: task })),
+            true => self.waiting_requests.push((caller, request)),
+            false => {
+                (self.is_reading, self.pending_task) = (true, Some(BackupReadTask { caller, source: task }));
+            }
         }
         ReadResult::Pending
     }

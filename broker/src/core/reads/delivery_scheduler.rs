@@ -26,7 +26,7 @@ use crate::core::{
     HaltReason,
     applied_state::indexed_state_machine::AppliedView,
     client_principals::{RequestOrigin, StreamId},
-    replica::scan_fetch,
+    replica::prefetch_for_scan,
     time::MonotonicTime,
 };
 
@@ -64,7 +64,7 @@ pub(super) struct StreamingReader {
     pub(super) caller: RequestOrigin,
     source: ReaderSource,
     /// Number of unconsumed deliveries, including the initial response.
-    unconsumed: usize,
+    unconsumed_deliveries: usize,
     state: ReaderState,
     retries: DiskReadRetries,
 }
@@ -78,7 +78,7 @@ impl StreamingReader {
     pub(super) fn required_permission(&self) -> RequiredPermission {
         match &self.source {
             ReaderSource::Log(subscription) => RequiredPermission::read_records(subscription.topic()),
-            ReaderSource::Keys(watcher) => RequiredPermission::read(watcher.keys()),
+            ReaderSource::Keys(watcher) => RequiredPermission::read_keys(watcher.keys()),
         }
     }
 
@@ -86,13 +86,13 @@ impl StreamingReader {
     /// that is not in memory.
     pub(super) fn required_fetch(&self, applied: AppliedView<'_>) -> Option<PrefetchTask> {
         let ReaderSource::Keys(watcher) = &self.source else { return None };
-        let next = watcher.next_entry(applied)?;
+        let next = watcher.next_entry_index(applied)?;
         (self.retries.blocking_policy() == ReadBlockingPolicy::Never && !applied.log().is_in_memory(next))
-            .then(|| scan_fetch(applied.log(), next))
+            .then(|| prefetch_for_scan(applied.log(), next))
     }
 
     /// Builds the reader's next delivery. `round` is the current progress notification round of [`ReaderRegistry`].
-    pub(super) fn read(
+    pub(super) fn next_delivery(
         &mut self,
         applied: AppliedView<'_>,
         bytes_max: usize,
@@ -103,9 +103,13 @@ impl StreamingReader {
             ReaderSource::Log(subscription) => {
                 subscription.read(applied, bytes_max, self.retries.blocking_policy())
             }
-            ReaderSource::Keys(watcher) => {
-                watcher.read(applied, bytes_max, self.retries.blocking_policy(), round, cached_delivery)
-            }
+            ReaderSource::Keys(watcher) => watcher.next_delivery(
+                applied,
+                bytes_max,
+                self.retries.blocking_policy(),
+                round,
+                cached_delivery,
+            ),
         }
     }
 
@@ -113,50 +117,55 @@ impl StreamingReader {
     ///
     /// A subscription that has caught up becomes idle at once. In a busy log, it would otherwise find more records to
     /// skip in each round, and never get into the index.
-    pub(super) fn after_delivery(self, applied: AppliedView<'_>) -> Self {
+    pub(super) fn with_delivery_counted(self, applied: AppliedView<'_>) -> Self {
         let state = match &self.source {
             ReaderSource::Log(subscription) if subscription.is_caught_up(applied.machine()) => {
                 ReaderState::Idle
             }
             _ => self.state,
         };
-        Self { state, unconsumed: self.unconsumed + 1, retries: DiskReadRetries::default(), ..self }
+        Self {
+            state,
+            unconsumed_deliveries: self.unconsumed_deliveries + 1,
+            retries: DiskReadRetries::default(),
+            ..self
+        }
     }
 
     /// Returns the reader marked as caught up.
-    pub(super) fn idle(self) -> Self {
+    pub(super) fn into_idle(self) -> Self {
         Self { state: ReaderState::Idle, retries: DiskReadRetries::default(), ..self }
     }
 
     /// Returns the reader marked as waiting for the disk.
-    pub(super) fn waiting_for_disk(self, fetches: &[PrefetchTask]) -> Self {
-        Self { state: ReaderState::WaitingForDisk, retries: self.retries.after_wait_for(fetches), ..self }
+    pub(super) fn into_waiting_for_disk(self, fetches: &[PrefetchTask]) -> Self {
+        Self { state: ReaderState::WaitingForDisk, retries: self.retries.with_wait_counted(fetches), ..self }
     }
 }
 
 /// All subscriptions and watches of this broker.
 ///
 /// Invariants:
-/// 1. `due` contains the readers in state [`ReaderState::Due`], and possibly some that were removed.
+/// 1. `ready_readers` contains the readers in state [`ReaderState::Due`], and possibly some that were removed.
 /// 2. `subscription_index` and `watch_index` contain the readers in state [`ReaderState::Idle`]. Nothing was written
 ///    for them since they were last served.
 #[derive(Debug, Default)]
 pub(super) struct ReaderRegistry {
     readers: BTreeMap<ReaderId, StreamingReader>,
     /// The readers that are ready for a delivery, in round-robin order.
-    due: VecDeque<ReaderId>,
+    ready_readers: VecDeque<ReaderId>,
     /// Idle readers of the log.
     subscription_index: SubscriptionIndex,
     /// Idle watchers of keys.
     watch_index: WatchIndex,
     /// The first offset of the log when idle subscriptions were last checked against it.
-    seen_first: Offset,
+    last_checked_first_offset: Offset,
     /// The number of the current round of progress notifications.
     pub(super) progress_round: u64,
     handled_progress_round: u64,
     next_progress_round_at: MonotonicTime,
     /// Whether all readers must be removed.
-    pub(super) is_evicting: bool,
+    pub(super) is_evicting_all: bool,
 }
 
 impl ReaderRegistry {
@@ -167,11 +176,11 @@ impl ReaderRegistry {
     /// Registers a reader.
     pub(super) fn add(&mut self, caller: RequestOrigin, source: ReaderSource) {
         // An eviction ends with its last reader.
-        self.is_evicting &= !self.readers.is_empty();
+        self.is_evicting_all &= !self.readers.is_empty();
         let reader = StreamingReader {
             caller,
             source,
-            unconsumed: 1,
+            unconsumed_deliveries: 1,
             state: ReaderState::Busy,
             retries: DiskReadRetries::default(),
         };
@@ -179,13 +188,13 @@ impl ReaderRegistry {
     }
 
     /// Queues a reader for a delivery if it is not idle and has capacity for one.
-    fn schedule(&mut self, key: ReaderId) {
+    fn schedule_delivery(&mut self, key: ReaderId) {
         if let Some(reader) = self.readers.get_mut(&key)
             && reader.state == ReaderState::Busy
-            && reader.unconsumed < DELIVERIES_AHEAD_MAX
+            && reader.unconsumed_deliveries < DELIVERIES_AHEAD_MAX
         {
             reader.state = ReaderState::Due;
-            self.due.push_back(key);
+            self.ready_readers.push_back(key);
         }
     }
 
@@ -203,13 +212,13 @@ impl ReaderRegistry {
             return;
         }
         let mut changed = KeyRanges::default();
-        for written in change.written {
+        for written in change.key_writes {
             match written {
                 KeyWrite::Put { key, .. } => changed.add_keys(&KeyRange::One(key.clone())),
                 KeyWrite::Delete { keys, .. } => changed.add_keys(keys),
             }
         }
-        for key in self.watch_index.affected(&changed) {
+        for key in self.watch_index.affected_watchers(&changed) {
             if let Some(StreamingReader { source: ReaderSource::Keys(watcher), .. }) =
                 self.readers.get_mut(&key)
                 && watcher.advance_to(change.prev_revision.plus(1), index)
@@ -226,7 +235,7 @@ impl ReaderRegistry {
         state: &StateMachine,
         index: Index,
     ) {
-        for key in self.subscription_index.affected(written, state) {
+        for key in self.subscription_index.affected_readers(written, state) {
             let position = written.assignment;
             self.wake_subscription(key, index, |topic| {
                 topic.and(position.topic_offset()).unwrap_or(position.offset)
@@ -258,26 +267,29 @@ impl ReaderRegistry {
 
     /// Wakes the idle readers that are due a progress notification. [`ReaderRegistry::notify_subscriptions`] and
     /// [`ReaderRegistry::notify_watchers`] handle the writes that concern a reader.
-    pub(super) fn wake_idle(&mut self, applied: AppliedView<'_>) {
+    pub(super) fn wake_for_progress(&mut self, applied: AppliedView<'_>) {
         let state = applied.machine();
-        let (first, end, revision) = (state.first(), state.end(), state.kv().revision());
-        let next = applied.state.index() + 1;
-        let is_trimmed = std::mem::replace(&mut self.seen_first, first) != first;
-        let mut owed = self.subscription_index.awaiting(end);
+        let (first, end, revision) = (state.first_offset(), state.end_offset(), state.kv().revision());
+        let next = applied.state.applied_index() + 1;
+        let is_trimmed = std::mem::replace(&mut self.last_checked_first_offset, first) != first;
+        let mut owed = self.subscription_index.readers_awaiting_offset(end);
         if self.handled_progress_round != self.progress_round {
-            owed.extend(self.idle_subscriptions(|it| it.is_outdated(state)));
+            owed.extend(self.idle_subscriptions(|it| it.has_unreported_change(state)));
         } else if is_trimmed {
             // A client could not resubscribe at a position that is trimmed.
-            owed.extend(self.idle_subscriptions(|it| it.topic().is_none() && it.needs_progress(first)));
+            owed.extend(
+                self.idle_subscriptions(|it| it.topic().is_none() && it.needs_progress_notification(first)),
+            );
         }
         owed.sort_unstable();
         owed.dedup();
-        owed.into_iter().for_each(|key| self.wake_subscription(key, next, |topic| state.offsets(topic).end));
+        owed.into_iter()
+            .for_each(|key| self.wake_subscription(key, next, |topic| state.readable_offsets(topic).end));
         if self.handled_progress_round != self.progress_round {
             self.handled_progress_round = self.progress_round;
             let owed = self.readers.iter_mut().filter_map(|(key, reader)| match &mut reader.source {
                 ReaderSource::Keys(watcher)
-                    if reader.state == ReaderState::Idle && watcher.needs_progress(revision) =>
+                    if reader.state == ReaderState::Idle && watcher.needs_progress_notification(revision) =>
                 {
                     watcher.advance_to(revision.plus(1), next).then_some(*key)
                 }
@@ -313,12 +325,12 @@ impl ReaderRegistry {
 
     /// Removes an arbitrary reader during an eviction, and returns its caller.
     pub(super) fn evict_one(&mut self) -> Option<RequestOrigin> {
-        if !self.is_evicting {
+        if !self.is_evicting_all {
             return None;
         }
         let Some((&key, &StreamingReader { caller, .. })) = self.readers.first_key_value() else {
-            self.due.clear();
-            self.is_evicting = false;
+            self.ready_readers.clear();
+            self.is_evicting_all = false;
             return None;
         };
         self.remove(key);
@@ -328,8 +340,8 @@ impl ReaderRegistry {
     /// Records that a reader has consumed a delivery, which frees capacity for another.
     pub(super) fn handle_delivery_consumed(&mut self, key: ReaderId) {
         if let Some(reader) = self.readers.get_mut(&key) {
-            reader.unconsumed = reader.unconsumed.saturating_sub(1);
-            self.schedule(key);
+            reader.unconsumed_deliveries = reader.unconsumed_deliveries.saturating_sub(1);
+            self.schedule_delivery(key);
         }
     }
 
@@ -347,7 +359,8 @@ impl ReaderRegistry {
 
     /// Removes and returns the next reader to serve. The caller puts it back unless its subscription has ended.
     pub(super) fn take_next(&mut self) -> Option<StreamingReader> {
-        let next = std::iter::from_fn(|| self.due.pop_front()).find_map(|key| self.readers.remove(&key));
+        let next =
+            std::iter::from_fn(|| self.ready_readers.pop_front()).find_map(|key| self.readers.remove(&key));
         next.map(|reader| StreamingReader { state: ReaderState::Busy, ..reader })
     }
 
@@ -355,7 +368,7 @@ impl ReaderRegistry {
     pub(super) fn resume(&mut self, key: ReaderId) {
         if let Some(reader) = self.readers.get_mut(&key) {
             reader.state = ReaderState::Busy;
-            self.schedule(key);
+            self.schedule_delivery(key);
         }
     }
 
@@ -371,6 +384,6 @@ impl ReaderRegistry {
             _ => {}
         }
         self.readers.insert(key, reader);
-        self.schedule(key);
+        self.schedule_delivery(key);
     }
 }

@@ -85,7 +85,7 @@ impl PendingDiskReads {
     }
 
     /// Removes and returns the waiter of a completed disk read.
-    pub(super) fn take(&mut self, read: &DiskReadCompletion) -> Option<DiskReadWaiter> {
+    pub(super) fn take_waiter(&mut self, read: &DiskReadCompletion) -> Option<DiskReadWaiter> {
         self.waiters.remove(&read.id)
     }
 }

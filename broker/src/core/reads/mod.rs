@@ -96,7 +96,7 @@ impl ReadService {
         &mut self,
         has_capacity: impl Fn(StreamId) -> bool,
     ) -> Option<(RequestOrigin, ReadRequest, DiskReadRetries)> {
-        self.queue.next(has_capacity)
+        self.queue.pop_servable(has_capacity)
     }
 
     /// Serves a read, or starts the subscription or watch that it requests. Returns `None` if data must be read from
@@ -114,12 +114,12 @@ impl ReadService {
         let wait = retries.blocking_policy();
         let found = match &mut read_request {
             ReadRequest::Plain(Request::GetEnd(GetEndRequest { at: OffsetSpec::Offset(offset), .. })) => {
-                applied.end_at(*offset, self.timeline, wait)?
+                applied.log_bounds_at(*offset, self.timeline, wait)?
             }
             ReadRequest::Plain(Request::BackupChunk(chunk_request)) => {
                 self.backups.serve_chunk(now, applied, self.timeline, caller, *chunk_request)
             }
-            ReadRequest::Plain(request) => self.look_up(log_time_ms, applied, caller, request, wait)?,
+            ReadRequest::Plain(request) => self.serve_lookup(log_time_ms, applied, caller, request, wait)?,
             ReadRequest::TimeSearch(search) => {
                 let before = search.clone();
                 let found = search.resume(applied, self.timeline, wait)?;
@@ -127,13 +127,13 @@ impl ReadService {
                 found
             }
             ReadRequest::TopicSearch(search) => search.resume(applied, self.timeline)?,
-            ReadRequest::Rebatched(batch) => applied.compare_rebatched(batch, wait)?,
+            ReadRequest::Rebatched(batch) => applied.compare_rebatched_retry(batch, wait)?,
         };
         Ok(match found {
             ReadResult::Ready(response) => Some(response),
             ReadResult::Pending => None,
             ReadResult::NeedsDiskRead(fetches) => {
-                let retries = retries.after_wait_for(&fetches);
+                let retries = retries.with_wait_counted(&fetches);
                 self.disk_reads.schedule(DiskReadWaiter::Read(caller, read_request.into(), retries), fetches);
                 None
             }
@@ -141,7 +141,7 @@ impl ReadService {
     }
 
     /// Serves a read that needs no search of the log.
-    fn look_up(
+    fn serve_lookup(
         &mut self,
         log_time_ms: u64,
         applied: AppliedView<'_>,
@@ -159,8 +159,10 @@ impl ReadService {
         }
         let source = match request {
             Request::Subscribe(subscribe) => {
-                let topic_id =
-                    applied.machine().bounds(subscribe.filter.topic.as_deref(), self.timeline).topic_id;
+                let topic_id = applied
+                    .machine()
+                    .topic_or_log_bounds(subscribe.filter.topic.as_deref(), self.timeline)
+                    .topic_id;
                 Some(ReaderSource::Log(Box::new(SubscribeRequest { topic_id, ..subscribe.clone() }.into())))
             }
             Request::Watch(watch) => {
@@ -200,7 +202,7 @@ impl ReadService {
 
     /// Resumes the read or reader that waited for this disk read. Returns any other kind of waiter to the caller.
     pub(super) fn handle_disk_read(&mut self, read: &DiskReadCompletion) -> Option<DiskReadWaiter> {
-        match self.disk_reads.take(read)? {
+        match self.disk_reads.take_waiter(read)? {
             DiskReadWaiter::Read(caller, read_request, retries) => {
                 self.queue.push(caller, *read_request, retries);
             }
@@ -236,7 +238,7 @@ impl ReadService {
         panics: &mut CaughtPanics,
         bytes_max: usize,
     ) -> Result<Option<(RequestOrigin, Response)>, HaltReason> {
-        self.readers.wake_idle(applied);
+        self.readers.wake_for_progress(applied);
         while let Some(mut reader) = self.readers.take_next() {
             if let Some(principal) = clients.restricted_principal(reader.caller.client)
                 && let Err(rejection) =
@@ -247,11 +249,16 @@ impl ReadService {
             let found = match reader.required_fetch(applied) {
                 Some(fetch) => ReadResult::NeedsDiskRead(vec![fetch]),
                 None => match catch(|| {
-                    reader.read(applied, bytes_max, self.readers.progress_round, &mut self.cached_delivery)
+                    reader.next_delivery(
+                        applied,
+                        bytes_max,
+                        self.readers.progress_round,
+                        &mut self.cached_delivery,
+                    )
                 }) {
                     Ok(found) => found?,
                     Err(panic) => {
-                        ReadResult::Ready(Response::Rejected(panics.fail_request("Delivery", panic)))
+                        ReadResult::Ready(Response::Rejected(panics.record_request_panic("Delivery", panic)))
                     }
                 },
             };
@@ -259,13 +266,13 @@ impl ReadService {
                 ReadResult::Ready(response) => {
                     let caller = reader.caller;
                     if !matches!(response, Response::Rejected(_)) {
-                        self.readers.put_back(reader.after_delivery(applied));
+                        self.readers.put_back(reader.with_delivery_counted(applied));
                     }
                     return Ok(Some((caller, response)));
                 }
-                ReadResult::Pending => self.readers.put_back(reader.idle()),
+                ReadResult::Pending => self.readers.put_back(reader.into_idle()),
                 ReadResult::NeedsDiskRead(fetches) => {
-                    let reader = reader.waiting_for_disk(&fetches);
+                    let reader = reader.into_waiting_for_disk(&fetches);
                     self.disk_reads.schedule(DiskReadWaiter::Reader(reader.id()), fetches);
                     self.readers.put_back(reader);
                 }
@@ -279,13 +286,13 @@ impl ReadService {
         self.readers.len()
     }
 
-    /// Makes [`ReadService::evict_one`] remove the subscriptions and watches until none is left.
-    pub(super) fn start_eviction(&mut self) {
-        self.readers.is_evicting = true;
+    /// Makes [`ReadService::evict_next_reader`] remove the subscriptions and watches until none is left.
+    pub(super) fn start_reader_eviction(&mut self) {
+        self.readers.is_evicting_all = true;
     }
 
     /// Removes one subscription or watch during an eviction, and returns the request that started it.
-    pub(super) fn evict_one(&mut self) -> Option<RequestOrigin> {
+    pub(super) fn evict_next_reader(&mut self) -> Option<RequestOrigin> {
         self.readers.evict_one()
     }
 

@@ -33,19 +33,19 @@ const WALL_TIME_RANGE: Range<usize> = WALL_TIME_OFFSET..WALL_TIME_OFFSET + size_
 /// The state of a resumable search by time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::core) struct TimestampSearch {
-    time_ms: u64,
+    target_time_ms: u64,
     /// The lower bound of the search: no entry before this index contains the record.
     lower_index: Index,
     /// The upper bound of the search: an entry in the sparse index that was written at or after the target time, or
     /// `Index::MAX` if none is known.
     upper_index: Index,
     /// The offset of the record, while the search looks for its revision.
-    found: Option<Offset>,
+    found_offset: Option<Offset>,
 }
 
 impl TimestampSearch {
-    pub(super) fn new(time_ms: u64) -> Self {
-        Self { time_ms, lower_index: 0, upper_index: Index::MAX, found: None }
+    pub(super) fn new(target_time_ms: u64) -> Self {
+        Self { target_time_ms, lower_index: 0, upper_index: Index::MAX, found_offset: None }
     }
 
     /// Continues the search as far as the log is in memory. The response has the end offset of the log at the target
@@ -57,20 +57,21 @@ impl TimestampSearch {
         wait: ReadBlockingPolicy,
     ) -> Result<ReadResult, HaltReason> {
         let (log, positions, first) =
-            (applied.log(), applied.state.offset_index(), applied.machine().first());
-        if let Some(offset) = self.found {
-            return applied.end_at(offset.max(first), timeline, wait);
+            (applied.log(), applied.state.offset_index(), applied.machine().first_offset());
+        if let Some(offset) = self.found_offset {
+            return applied.log_bounds_at(offset.max(first), timeline, wait);
         }
-        let mut respond_at = |offset| applied.end_at(*self.found.insert(offset), timeline, wait);
+        let mut respond_at =
+            |offset| applied.log_bounds_at(*self.found_offset.insert(offset), timeline, wait);
         self.lower_index = self.lower_index.max(positions.index_lower_bound(first.0)).max(log.first_index());
         if self.upper_index <= self.lower_index {
             // The records up to `upper_index` were trimmed in the meantime.
             self.upper_index = Index::MAX;
         }
-        while let Some(mark) = positions.mark_between(self.lower_index, self.upper_index) {
+        while let Some(mark) = positions.middle_mark_between(self.lower_index, self.upper_index) {
             // This partial read skips the checksum. The entry at which the search ends is verified.
-            match log.read_range(mark, WALL_TIME_RANGE, wait) {
-                Ok(time) if u64_at(&time, 0) < self.time_ms => self.lower_index = mark,
+            match log.read_data_range(mark, WALL_TIME_RANGE, wait) {
+                Ok(time) if u64_at(&time, 0) < self.target_time_ms => self.lower_index = mark,
                 Ok(_) => self.upper_index = mark,
                 Err(ReadError::NotInMemory { .. }) => {
                     return Ok(ReadResult::NeedsDiskRead(vec![log.prefetch_task(mark, WALL_TIME_RANGE)]));
@@ -81,19 +82,22 @@ impl TimestampSearch {
         let (mut index, mut scanned_bytes) = (self.lower_index, 0);
         // All records up to the next sparse index mark are within `BYTES_PER_MARK` of the previous mark, so the scan
         // can stop there.
-        while index < self.upper_index && index <= applied.state.index() && scanned_bytes < BYTES_PER_MARK {
-            let Some(data) = applied.data_at(index, wait)? else {
-                return Ok(ReadResult::NeedsDiskRead(vec![applied.search_fetch(index)]));
+        while index < self.upper_index
+            && index <= applied.state.applied_index()
+            && scanned_bytes < BYTES_PER_MARK
+        {
+            let Some(data) = applied.entry_data_at(index, wait)? else {
+                return Ok(ReadResult::NeedsDiskRead(vec![applied.prefetch_for_search(index)]));
             };
             // The entry at the sparse index mark itself does not count towards `BYTES_PER_MARK`.
             scanned_bytes += if index == self.lower_index { 0 } else { data.len() };
             if !data.is_empty() {
                 let undecodable = |cause| HaltReason::UndecodableEntry { index, cause };
-                let effects = EntryEffectIter::open(data).map_err(undecodable)?;
-                if effects.header.wall_ms >= self.time_ms {
+                let effects = EntryEffectIter::from_entry_data(data).map_err(undecodable)?;
+                if effects.header.wall_ms >= self.target_time_ms {
                     for effect in effects {
                         if let EntryEffect::Append(written) = effect.map_err(undecodable)?
-                            && written.assignment.offset.plus(written.op.batch.count().into()) > first
+                            && written.assignment.offset.plus(written.op.batch.record_count().into()) > first
                         {
                             return respond_at(written.assignment.offset.max(first));
                         }
@@ -102,22 +106,24 @@ impl TimestampSearch {
             }
             index += 1;
         }
-        respond_at(positions.first_number_from(self.upper_index).map_or(applied.machine().end(), Offset))
+        respond_at(
+            positions.first_number_from(self.upper_index).map_or(applied.machine().end_offset(), Offset),
+        )
     }
 }
 
 impl AppliedView<'_> {
     /// Returns the end offset and revision as of the record at `offset`. The revision includes the record's own
     /// transaction.
-    pub(super) fn end_at(
+    pub(super) fn log_bounds_at(
         self,
         offset: Offset,
         timeline: Timeline,
         wait: ReadBlockingPolicy,
     ) -> Result<ReadResult, HaltReason> {
-        let (first, end) = (self.machine().first(), self.machine().end());
+        let (first, end) = (self.machine().first_offset(), self.machine().end_offset());
         if offset > end || offset < first {
-            let rejection = self.machine().out_of_range(None, offset);
+            let rejection = self.machine().out_of_range_rejection(None, offset);
             return Ok(ReadResult::Ready(Response::Rejected(rejection)));
         }
         let respond = |revision| {
@@ -142,11 +148,11 @@ impl AppliedView<'_> {
             Some((first, index)) => (Some(Revision(first - 1)), index),
             None => (is_untrimmed.then_some(Revision(1)), near),
         };
-        let last = self.state.index();
+        let last = self.state.applied_index();
         let (begin, mut scanned_bytes, mut is_past_record) = (index, 0, false);
         while index <= last {
             let Some((bytes, effects)) = self.effects_at(index, wait)? else {
-                return Ok(ReadResult::NeedsDiskRead(vec![self.search_fetch(index)]));
+                return Ok(ReadResult::NeedsDiskRead(vec![self.prefetch_for_search(index)]));
             };
             // The entry at the sparse index mark itself does not count towards `BYTES_PER_MARK`.
             scanned_bytes += if index == begin { 0 } else { bytes };
@@ -159,7 +165,7 @@ impl AppliedView<'_> {
                     revision = Some(change.prev_revision.plus(1));
                 }
                 if let EntryEffect::Append(done) = &effect
-                    && done.assignment.offset.plus(done.op.batch.count().into()) > offset
+                    && done.assignment.offset.plus(done.op.batch.record_count().into()) > offset
                 {
                     match revision {
                         Some(revision) => return respond(revision),

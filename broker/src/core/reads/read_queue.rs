@@ -35,7 +35,7 @@ impl ReadQueue {
     }
 
     /// Returns the next read whose stream has capacity for a response.
-    pub(super) fn next(&mut self, has_capacity: impl Fn(StreamId) -> bool) -> Option<QueuedRead> {
+    pub(super) fn pop_servable(&mut self, has_capacity: impl Fn(StreamId) -> bool) -> Option<QueuedRead> {
         let at = self.stream_order.iter().position(|stream| has_capacity(*stream))?;
         let stream = self.stream_order.remove(at)?;
         let of_stream = self.by_stream.get_mut(&stream)?;
@@ -73,7 +73,7 @@ mod tests {
             .into_iter()
             .for_each(|(stream, id)| enqueue(&mut queue, stream, id));
         let next = |queue: &mut ReadQueue, full: u64| {
-            let item = queue.next(|stream| stream != StreamId(full));
+            let item = queue.pop_servable(|stream| stream != StreamId(full));
             item.map(|(caller, ..)| caller.id.0)
         };
         assert_eq!([next(&mut queue, 0), next(&mut queue, 2)], [Some(1), Some(5)]);

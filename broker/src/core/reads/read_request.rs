@@ -1,7 +1,7 @@
 //! Read requests, which the broker serves from its applied state once `pending_responses.rs` releases them.
 
 use sequor_protocol::{GetEndRequest, OffsetSpec, Request, batch::Batch};
-use sequor_state::cluster::authorization::{RequiredPermission, required_read_access};
+use sequor_state::cluster::authorization::{RequiredPermission, required_read_permissions};
 
 use super::{offset_for_time::TimestampSearch, topic_offset_search::TopicOffsetSearch};
 
@@ -46,10 +46,10 @@ impl ReadRequest {
     /// Returns the permissions that the read requires.
     pub(in crate::core) fn required_permissions(&self) -> Vec<RequiredPermission> {
         match self {
-            Self::Plain(request) => required_read_access(request),
+            Self::Plain(request) => required_read_permissions(request),
             Self::TimeSearch(_) => vec![RequiredPermission::read_records(None)],
             Self::TopicSearch(search) => vec![RequiredPermission::read_records(Some(&search.topic))],
-            Self::Rebatched(batch) => RequiredPermission::append(batch),
+            Self::Rebatched(batch) => RequiredPermission::append_batch(batch),
         }
     }
 

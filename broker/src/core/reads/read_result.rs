@@ -23,7 +23,7 @@ pub(in crate::core) enum ReadResult {
 pub(in crate::core) struct DiskReadRetries {
     count: u8,
     /// The highest entry for which it has waited.
-    highest_index: Index,
+    highest_awaited_index: Index,
 }
 
 impl DiskReadRetries {
@@ -36,9 +36,11 @@ impl DiskReadRetries {
     }
 
     /// Counts a wait for these disk reads. A scan that waits for a later entry than before has made progress.
-    pub(in crate::core) fn after_wait_for(self, fetches: &[PrefetchTask]) -> Self {
+    pub(in crate::core) fn with_wait_counted(self, fetches: &[PrefetchTask]) -> Self {
         match fetches.first().map(PrefetchTask::index) {
-            Some(index) if index > self.highest_index => Self { count: 1, highest_index: index },
+            Some(index) if index > self.highest_awaited_index => {
+                Self { count: 1, highest_awaited_index: index }
+            }
             _ => self.incremented(),
         }
     }

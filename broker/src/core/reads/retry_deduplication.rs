@@ -28,7 +28,7 @@ enum Comparison {
 impl AppliedView<'_> {
     /// Compares a retried batch with the same records in the log, which were written in different batches. Returns the
     /// append's response.
-    pub(super) fn compare_rebatched(
+    pub(super) fn compare_rebatched_retry(
         self,
         batch: &Batch,
         wait: ReadBlockingPolicy,
@@ -44,7 +44,7 @@ impl AppliedView<'_> {
             }
             Err(rejection) => return reject(rejection),
         };
-        if state.is_original_trimmed(batch) {
+        if state.is_original_batch_trimmed(batch) {
             // The records were written, but are trimmed and cannot be compared.
             return reject(Rejection::AlreadyCommitted { next: batch.end_sequence() });
         }
@@ -65,12 +65,12 @@ impl AppliedView<'_> {
     }
 
     /// Returns the disk reads for the entry `missing` and for all later spans, because each attempt starts again.
-    fn span_fetches(self, missing: Index, spans: &[OffsetSpan]) -> Vec<PrefetchTask> {
+    fn prefetches_for_spans(self, missing: Index, spans: &[OffsetSpan]) -> Vec<PrefetchTask> {
         let starts = spans.iter().map(|span| self.state.offset_index().index_lower_bound(span.offset.0));
         let mut indexes = vec![missing];
-        indexes.extend(starts.filter(|index| *index > missing && *index <= self.log().durable()));
+        indexes.extend(starts.filter(|index| *index > missing && *index <= self.log().durable_index()));
         indexes.dedup();
-        indexes.into_iter().map(|index| self.search_fetch(index)).collect()
+        indexes.into_iter().map(|index| self.prefetch_for_search(index)).collect()
     }
 
     /// Compares the records of `batch` with those at these offsets of the log.
@@ -80,7 +80,7 @@ impl AppliedView<'_> {
         spans: &[OffsetSpan],
         wait: ReadBlockingPolicy,
     ) -> Result<Comparison, HaltReason> {
-        let mut sent = (0..).zip(batch.contents());
+        let mut sent = (0..).zip(batch.encoded_records());
         let mut index = 0;
         for span in spans {
             let (mut next, end) = (span.offset, span.offset.plus(span.count.into()));
@@ -88,22 +88,22 @@ impl AppliedView<'_> {
             index = near.max(self.log().first_index()).max(index);
             while next < end {
                 assert!(
-                    index <= self.state.index(),
+                    index <= self.state.applied_index(),
                     "records known to the applied state are in applied entries"
                 );
                 let Some((_, effects)) = self.effects_at(index, wait)? else {
-                    return Ok(Comparison::NeedsDiskRead(self.span_fetches(index, spans)));
+                    return Ok(Comparison::NeedsDiskRead(self.prefetches_for_spans(index, spans)));
                 };
                 for effect in effects {
                     let EntryEffect::Append(written) = effect? else { continue };
                     let skipped = next.0.saturating_sub(written.assignment.offset.0);
-                    if skipped >= written.op.batch.count().into() || written.assignment.offset >= end {
+                    if skipped >= written.op.batch.record_count().into() || written.assignment.offset >= end {
                         continue;
                     }
-                    let stored = written.op.batch.decompressed().map_err(unreadable(index))?;
-                    let contents = (written.assignment.offset.0..end.0).zip(stored.contents());
+                    let stored = written.op.batch.decompressed().map_err(unreadable_entry_error(index))?;
+                    let contents = (written.assignment.offset.0..end.0).zip(stored.encoded_records());
                     for (offset, content) in contents.skip(skipped as usize) {
-                        let content = content.map_err(unreadable(index))?;
+                        let content = content.map_err(unreadable_entry_error(index))?;
                         let Some((at, resent)) = sent.next() else { return Ok(Comparison::Equal) };
                         if resent != Ok(content) || stored.topic() != batch.topic() {
                             return Ok(Comparison::Different(at, Offset(offset)));
@@ -119,6 +119,6 @@ impl AppliedView<'_> {
     }
 }
 
-fn unreadable(index: Index) -> impl FnOnce(Rejection) -> HaltReason {
+fn unreadable_entry_error(index: Index) -> impl FnOnce(Rejection) -> HaltReason {
     move |rejection| HaltReason::UndecodableEntry { index, cause: EntryDecodeError::Batch(rejection) }
 }

@@ -29,7 +29,7 @@ use crate::core::{
         chain_reader::{ChainKind, ChainRead, ChainReader},
         indexed_state_machine::AppliedView,
     },
-    replica::scan_fetch,
+    replica::prefetch_for_scan,
 };
 
 /// Maximum number of producer names that a subscription remembers having sent. Beyond that, it clears the set and sends
@@ -52,9 +52,9 @@ pub struct Subscription {
     /// The `next` of the last delivery. No record from here to `next_offset` matches the filter.
     reported_offset: Offset,
     scan_index: Option<Index>,
-    sent_names: BTreeSet<ProducerId>,
+    announced_producers: BTreeSet<ProducerId>,
     filter: RecordFilter,
-    progress_at: Option<Offset>,
+    progress_target_offset: Option<Offset>,
     /// The id of the topic, once it exists.
     topic_id: Option<TopicId>,
     chain_reader: ChainReader,
@@ -66,9 +66,9 @@ impl From<SubscribeRequest> for Subscription {
             next_offset: from,
             reported_offset: from,
             scan_index: None,
-            sent_names: BTreeSet::new(),
+            announced_producers: BTreeSet::new(),
             filter,
-            progress_at,
+            progress_target_offset: progress_at,
             topic_id,
             chain_reader: ChainReader::default(),
         }
@@ -79,18 +79,18 @@ impl Subscription {
     /// Creates a subscription that starts at `from`.
     #[must_use]
     pub fn new(from: Offset) -> Self {
-        Self::filtered(from, RecordFilter::default())
+        Self::with_filter(from, RecordFilter::default())
     }
 
     /// Creates a subscription that skips batches without a record that matches the filter.
     #[must_use]
-    pub fn filtered(from: Offset, filter: RecordFilter) -> Self {
+    pub fn with_filter(from: Offset, filter: RecordFilter) -> Self {
         SubscribeRequest::filtered(from, filter).into()
     }
 
     /// Returns the next offset to deliver.
     #[must_use]
-    pub fn next(&self) -> Offset {
+    pub fn next_offset(&self) -> Offset {
         self.next_offset
     }
 
@@ -104,12 +104,13 @@ impl Subscription {
 
     /// Returns whether the subscription has read all records of its topic, or of the log.
     pub(super) fn is_caught_up(&self, state: &StateMachine) -> bool {
-        self.next_offset >= state.offsets(self.topic()).end
+        self.next_offset >= state.readable_offsets(self.topic()).end
     }
 
     /// Returns whether the reader has not been told of the current end offset, or of the deletion of its topic.
-    pub(super) fn is_outdated(&self, state: &StateMachine) -> bool {
-        self.needs_progress(state.offsets(self.topic()).end) || self.is_topic_deleted(state)
+    pub(super) fn has_unreported_change(&self, state: &StateMachine) -> bool {
+        self.needs_progress_notification(state.readable_offsets(self.topic()).end)
+            || self.is_topic_deleted(state)
     }
 
     fn is_topic_deleted(&self, state: &StateMachine) -> bool {
@@ -119,17 +120,17 @@ impl Subscription {
     }
 
     /// Returns whether the subscription follows chains of batches instead of scanning the log.
-    fn uses_index(&self) -> bool {
-        self.topic().or(self.filter.one_producer()).is_some()
+    fn follows_batch_chains(&self) -> bool {
+        self.topic().or(self.filter.single_producer_name()).is_some()
     }
 
     /// Returns the offset that the reader waits for, unless a delivery has reported it.
     pub(super) fn awaited_offset(&self) -> Option<Offset> {
-        self.progress_at.filter(|offset| self.needs_progress(*offset))
+        self.progress_target_offset.filter(|offset| self.needs_progress_notification(*offset))
     }
 
     /// Returns whether no delivery has reported this offset yet.
-    pub(super) fn needs_progress(&self, offset: Offset) -> bool {
+    pub(super) fn needs_progress_notification(&self, offset: Offset) -> bool {
         self.reported_offset < offset
     }
 
@@ -142,12 +143,12 @@ impl Subscription {
     }
 
     /// Returns the index at which to continue scanning, or `None` if the subscription is caught up or uses the index.
-    fn next_entry(&self, applied: AppliedView<'_>) -> Option<Index> {
+    fn next_entry_index(&self, applied: AppliedView<'_>) -> Option<Index> {
         let at = || {
             self.scan_index
                 .unwrap_or_else(|| applied.state.offset_index().index_lower_bound(self.next_offset.0))
         };
-        (!self.uses_index() && !self.is_caught_up(applied.machine()))
+        (!self.follows_batch_chains() && !self.is_caught_up(applied.machine()))
             .then(|| at().max(applied.log().first_index()))
     }
 
@@ -164,36 +165,38 @@ impl Subscription {
         bytes_max: usize,
         wait: ReadBlockingPolicy,
     ) -> Result<ReadResult, HaltReason> {
-        if self.sent_names.len() > SENT_NAMES_MAX {
-            self.sent_names.clear();
+        if self.announced_producers.len() > SENT_NAMES_MAX {
+            self.announced_producers.clear();
         }
         let (state, next) = (applied.machine(), self.next_offset);
-        let Range { start: first, end } = state.offsets(self.topic());
+        let Range { start: first, end } = state.readable_offsets(self.topic());
         if let Some(name) = self.topic() {
             if self.is_topic_deleted(state) {
-                return Ok(ReadResult::Ready(Response::Rejected(TopicError::Deleted.for_topic(name))));
+                return Ok(ReadResult::Ready(Response::Rejected(TopicError::Deleted.into_rejection(name))));
             }
             self.topic_id = state.topics().get(name).map(Topic::id);
         }
         if next < first {
-            return Ok(ReadResult::Ready(Response::Rejected(state.out_of_range(self.topic(), next))));
+            return Ok(ReadResult::Ready(Response::Rejected(
+                state.out_of_range_rejection(self.topic(), next),
+            )));
         }
-        let (uses_index, index) = (self.uses_index(), self.next_entry(applied));
+        let (uses_index, index) = (self.follows_batch_chains(), self.next_entry_index(applied));
         let mut builder = DeliveryBuilder {
             applied,
-            sent_names: &mut self.sent_names,
+            announced_producers: &mut self.announced_producers,
             filter: &self.filter,
             delivery: SubscriptionBatches { next, end, names: Vec::new(), chunks: Vec::new() },
             remaining_bytes: bytes_max,
             skipped_bytes: 0,
-            names_bytes: 0,
+            producer_names_bytes: 0,
             has_batch: false,
             is_full: false,
         };
         if !uses_index {
-            let index = self.scan_index.insert(index.unwrap_or(applied.state.index() + 1));
-            if !builder.scan(index, wait)? && builder.delivery.next == next {
-                return Ok(ReadResult::NeedsDiskRead(vec![scan_fetch(applied.log(), *index)]));
+            let index = self.scan_index.insert(index.unwrap_or(applied.state.applied_index() + 1));
+            if !builder.scan_entries(index, wait)? && builder.delivery.next == next {
+                return Ok(ReadResult::NeedsDiskRead(vec![prefetch_for_scan(applied.log(), *index)]));
             }
         } else if next < end
             && let Err(fetch) = builder.add_chain(&mut self.chain_reader)?
@@ -201,7 +204,7 @@ impl Subscription {
             return Ok(ReadResult::NeedsDiskRead(vec![fetch]));
         }
         let DeliveryBuilder { delivery, .. } = builder;
-        let has_moved = self.needs_progress(delivery.next);
+        let has_moved = self.needs_progress_notification(delivery.next);
         (self.next_offset, self.reported_offset) = (delivery.next, delivery.next);
         Ok(if has_moved { ReadResult::Ready(Response::Delivery(delivery)) } else { ReadResult::Pending })
     }
@@ -210,12 +213,12 @@ impl Subscription {
 /// Assembles one delivery.
 struct DeliveryBuilder<'a> {
     applied: AppliedView<'a>,
-    sent_names: &'a mut BTreeSet<ProducerId>,
+    announced_producers: &'a mut BTreeSet<ProducerId>,
     filter: &'a RecordFilter,
     delivery: SubscriptionBatches,
     remaining_bytes: usize,
     skipped_bytes: usize,
-    names_bytes: usize,
+    producer_names_bytes: usize,
     /// Whether the delivery has a batch.
     has_batch: bool,
     is_full: bool,
@@ -224,14 +227,14 @@ struct DeliveryBuilder<'a> {
 impl DeliveryBuilder<'_> {
     /// Adds the batches of the entries from `index` on, and advances `index` to where the next delivery continues.
     /// Returns `false` if the scan has stopped because that entry is not in memory.
-    fn scan(&mut self, index: &mut Index, wait: ReadBlockingPolicy) -> Result<bool, HaltReason> {
-        let last = self.applied.state.index();
+    fn scan_entries(&mut self, index: &mut Index, wait: ReadBlockingPolicy) -> Result<bool, HaltReason> {
+        let last = self.applied.state.applied_index();
         inject_bug!(FollowerServesUncommitted if !self.applied.replica.is_leader(), let last = {
             self.delivery.end = Offset(u64::MAX);
             self.applied.log().last_index()
         });
         while self.delivery.next < self.delivery.end && *index <= last && self.remaining_bytes > 0 {
-            let Some(data) = self.applied.data_at(*index, wait)? else { return Ok(false) };
+            let Some(data) = self.applied.entry_data_at(*index, wait)? else { return Ok(false) };
             self.add_entry(*index, &data)?;
             if self.is_full {
                 break;
@@ -244,10 +247,10 @@ impl DeliveryBuilder<'_> {
     /// Adds the batches of the next chain of the filter's topic or producer.
     fn add_chain(&mut self, reader: &mut ChainReader) -> ChainRead<()> {
         let (state, from) = (self.applied.machine(), self.delivery.next);
-        let chain = match (&self.filter.topic, self.filter.one_producer()) {
+        let chain = match (&self.filter.topic, self.filter.single_producer_name()) {
             (Some(name), _) => {
                 let extent = state.topics().get(name).and_then(|topic| topic.extents_from(from).next());
-                extent.map(|extent| (ChainKind::Topic, extent.last(), Some(extent.end)))
+                extent.map(|extent| (ChainKind::Topic, extent.last_batch_location(), Some(extent.end_offset)))
             }
             (None, producer) => {
                 let chain = producer.and_then(|name| state.producers().chain_from(name, from));
@@ -260,8 +263,8 @@ impl DeliveryBuilder<'_> {
         };
         Ok(reader.read(self.applied, kind, last, from)?.map(|batches| {
             for chained in batches {
-                if self.add_batch(&chained.batch, chained.first, chained.stored.len()) {
-                    self.push_chunk(chained.stored);
+                if self.add_batch(&chained.batch, chained.first_offset, chained.encoded.len()) {
+                    self.push_chunk(chained.encoded);
                 }
                 if self.is_full {
                     return;
@@ -274,7 +277,7 @@ impl DeliveryBuilder<'_> {
     /// Adds a batch that starts at the offset `first` and takes `bytes` bytes in the log. Returns `false` if the batch
     /// was already delivered or is filtered out, or if the delivery is full. The first batch always fits.
     fn add_batch(&mut self, batch: &Batch, first: Offset, bytes: usize) -> bool {
-        let after = first.plus(batch.count().into());
+        let after = first.plus(batch.record_count().into());
         if after <= self.delivery.next {
             return false;
         }
@@ -286,13 +289,13 @@ impl DeliveryBuilder<'_> {
         if !is_wanted {
             let has_checked_keys = self.filter.keys.is_some() || self.filter.partition.is_some();
             self.skipped_bytes +=
-                bytes + usize::from(has_checked_keys) * batch.count() as usize * KEY_CHECK_COST_BYTES;
+                bytes + usize::from(has_checked_keys) * batch.record_count() as usize * KEY_CHECK_COST_BYTES;
             self.is_full = self.skipped_bytes >= SKIPPED_BYTES_MAX;
             self.delivery.next = after;
             return false;
         }
         self.is_full =
-            self.has_batch && (bytes > self.remaining_bytes || self.names_bytes >= NAMES_BYTES_MAX);
+            self.has_batch && (bytes > self.remaining_bytes || self.producer_names_bytes >= NAMES_BYTES_MAX);
         if self.is_full {
             return false;
         }
@@ -309,14 +312,14 @@ impl DeliveryBuilder<'_> {
         if data.is_empty() {
             return Ok(());
         }
-        let mut effects = EntryEffectIter::open(data.clone()).map_err(undecodable)?;
+        let mut effects = EntryEffectIter::from_entry_data(data.clone()).map_err(undecodable)?;
         let mut run = 0..0;
         while !self.is_full {
             let begin = data.len() - effects.remaining_bytes();
             let Some(effect) = effects.next() else { break };
             let EntryEffect::Append(written) = effect.map_err(undecodable)? else { continue };
             if written.assignment.offset > self.delivery.next {
-                return Err(missing_segment(self.applied, self.delivery.next));
+                return Err(missing_segment_error(self.applied, self.delivery.next));
             }
             let end = data.len() - effects.remaining_bytes();
             if self.add_batch(&written.op.batch, written.assignment.offset, end - begin) {
@@ -338,10 +341,10 @@ impl DeliveryBuilder<'_> {
     }
 
     fn add_producer_name(&mut self, producer: ProducerId) {
-        if self.sent_names.insert(producer)
+        if self.announced_producers.insert(producer)
             && let Some(name) = self.applied.machine().producers().name(producer)
         {
-            self.names_bytes += name.len() + NAME_OVERHEAD_BYTES;
+            self.producer_names_bytes += name.len() + NAME_OVERHEAD_BYTES;
             self.delivery.names.push((producer, name.to_owned()));
         }
     }
@@ -349,8 +352,8 @@ impl DeliveryBuilder<'_> {
 
 /// Returns the error for a record that is missing from the log although it was never trimmed, which means that a
 /// segment file is missing.
-fn missing_segment(applied: AppliedView<'_>, next: Offset) -> HaltReason {
-    let before = sequor_wal::RepairPlan::segment_before(&*applied.log().disk()).ok().flatten();
+fn missing_segment_error(applied: AppliedView<'_>, next: Offset) -> HaltReason {
+    let before = sequor_wal::RepairPlan::segment_before_first(&*applied.log().disk()).ok().flatten();
     let (expected, found) = (format!("the record at offset {next}"), "a log that starts later".into());
     let file = before.unwrap_or_else(|| "the log".into());
     HaltReason::Log(sequor_wal::CorruptionDetails { file, offset: 0, expected, found }.into())

@@ -30,7 +30,7 @@ pub(super) struct SubscriptionIndex {
 
 impl SubscriptionIndex {
     pub(super) fn add(&mut self, id: ReaderId, subscription: &Subscription) {
-        if let Some(topic) = waking_topic(subscription) {
+        if let Some(topic) = wakeup_topic(subscription) {
             self.by_topic.entry(topic.to_owned()).or_default().insert(id);
         } else if subscription.filter().matches_all() {
             self.unfiltered.insert(id);
@@ -41,7 +41,7 @@ impl SubscriptionIndex {
     }
 
     pub(super) fn remove(&mut self, id: ReaderId, subscription: &Subscription) {
-        if let Some(topic) = waking_topic(subscription) {
+        if let Some(topic) = wakeup_topic(subscription) {
             if self.by_topic.get_mut(topic).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
                 self.by_topic.remove(topic);
             }
@@ -54,12 +54,16 @@ impl SubscriptionIndex {
     }
 
     /// Returns the subscriptions that a batch has a record for. `state` has the name of its producer.
-    pub(super) fn affected(&self, written: &LoggedOp<AppendOp>, state: &StateMachine) -> Vec<ReaderId> {
+    pub(super) fn affected_readers(
+        &self,
+        written: &LoggedOp<AppendOp>,
+        state: &StateMachine,
+    ) -> Vec<ReaderId> {
         let mut affected: Vec<_> = self.unfiltered.iter().copied().collect();
         let (batch, position) = (&written.op.batch, &written.assignment);
         affected.extend(batch.topic().and_then(|topic| self.by_topic.get(topic)).into_iter().flatten());
         if !self.filtered.is_empty() {
-            cpu_cost::spend(batch.count().into());
+            cpu_cost::charge_units(batch.record_count().into());
             affected.extend(match state.producers().name(batch.producer()) {
                 Some(name) => self.filtered.matching_filters(name, batch, position),
                 None => self.filtered.matching_filters(&format!("#{}", batch.producer()), batch, position),
@@ -69,13 +73,13 @@ impl SubscriptionIndex {
     }
 
     /// Returns the subscriptions that wait for an offset up to `end`.
-    pub(super) fn awaiting(&self, end: Offset) -> Vec<ReaderId> {
+    pub(super) fn readers_awaiting_offset(&self, end: Offset) -> Vec<ReaderId> {
         self.by_awaited_offset.iter().take_while(|(offset, _)| *offset <= end).map(|(_, id)| *id).collect()
     }
 }
 
 /// Returns the subscription's topic, if each of its batches must wake the subscription.
-fn waking_topic(subscription: &Subscription) -> Option<&str> {
+fn wakeup_topic(subscription: &Subscription) -> Option<&str> {
     let filter = subscription.filter();
     filter.topic.as_deref().filter(|_| filter.matches_all() || subscription.awaited_offset().is_some())
 }

@@ -14,13 +14,13 @@ use crate::core::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::core) struct TopicOffsetSearch {
     pub(super) topic: String,
-    at: OffsetSpec,
+    target: OffsetSpec,
     reader: ChainReader,
 }
 
 impl TopicOffsetSearch {
-    pub(super) fn new(topic: String, at: OffsetSpec) -> Self {
-        Self { topic, at, reader: ChainReader::default() }
+    pub(super) fn new(topic: String, target: OffsetSpec) -> Self {
+        Self { topic, target, reader: ChainReader::default() }
     }
 
     /// Continues the search as far as the log is in memory. The response has the topic's end offset at that point, but
@@ -30,16 +30,16 @@ impl TopicOffsetSearch {
         applied: AppliedView<'_>,
         timeline: Timeline,
     ) -> Result<ReadResult, HaltReason> {
-        let bounds = applied.machine().bounds(Some(&self.topic), timeline);
-        let found = match (applied.machine().topics().get(&self.topic), self.at) {
+        let bounds = applied.machine().topic_or_log_bounds(Some(&self.topic), timeline);
+        let found = match (applied.machine().topics().get(&self.topic), self.target) {
             (Some(topic), OffsetSpec::Time(time_ms))
-                if let Some(extent) = topic.find_extent(|extent| extent.last_written_ms >= time_ms) =>
+                if let Some(extent) = topic.find_extent(|extent| extent.last_written_at_ms >= time_ms) =>
             {
                 self.reader.read_extent(applied, topic, extent)?.map(|batches| {
                     let found = batches
                         .iter()
                         .find(|it| it.position.topic.is_some_and(|it| it.written_ms >= time_ms));
-                    found.map_or(extent.end, |found| found.first.max(topic.first()))
+                    found.map_or(extent.end_offset, |found| found.first_offset.max(topic.first_offset()))
                 })
             }
             (Some(topic), OffsetSpec::Offset(offset))

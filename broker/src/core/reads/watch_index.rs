@@ -27,7 +27,7 @@ pub(super) struct WatchIndex {
     /// The watchers of a single key or a prefix, by that key or prefix.
     by_prefix: BTreeMap<Bytes, BTreeMap<ReaderId, KeyRange>>,
     /// The watchers of other ranges.
-    ranges: BTreeMap<ReaderId, KeyRange>,
+    range_watchers: BTreeMap<ReaderId, KeyRange>,
 }
 
 /// Returns the single key or the prefix that `keys` denotes, or `None` for any other range.
@@ -40,20 +40,20 @@ fn key_or_prefix(keys: &KeyRange) -> Option<&Bytes> {
 
 impl WatchIndex {
     pub(super) fn is_empty(&self) -> bool {
-        self.by_prefix.is_empty() && self.ranges.is_empty()
+        self.by_prefix.is_empty() && self.range_watchers.is_empty()
     }
 
     pub(super) fn add(&mut self, reader_id: ReaderId, keys: KeyRange) {
         let bucket = match key_or_prefix(&keys) {
             Some(prefix) => self.by_prefix.entry(prefix.clone()).or_default(),
-            None => &mut self.ranges,
+            None => &mut self.range_watchers,
         };
         bucket.insert(reader_id, keys);
     }
 
     pub(super) fn remove(&mut self, reader_id: ReaderId, keys: &KeyRange) {
         let Some(prefix) = key_or_prefix(keys) else {
-            self.ranges.remove(&reader_id);
+            self.range_watchers.remove(&reader_id);
             return;
         };
         if let Some(bucket) = self.by_prefix.get_mut(prefix) {
@@ -66,15 +66,15 @@ impl WatchIndex {
 
     /// Returns the watchers of any of these keys. The cost is linear in the number of ranges plus watchers, not in
     /// their product.
-    pub(super) fn affected(&self, changed: &KeyRanges) -> Vec<ReaderId> {
+    pub(super) fn affected_watchers(&self, changed: &KeyRanges) -> Vec<ReaderId> {
         let mut buckets = BTreeMap::new();
         for (from, until) in changed.iter() {
             let until = until.map_or(Bound::Unbounded, Bound::Excluded);
             buckets.extend(entries_at_prefixes(&self.by_prefix, from));
             buckets.extend(self.by_prefix.range::<Bytes, _>((Bound::Excluded(from), until)));
         }
-        let candidates = self.ranges.iter().chain(buckets.into_values().flatten());
-        let candidates = candidates.inspect(|_| cpu_cost::spend(1));
+        let candidates = self.range_watchers.iter().chain(buckets.into_values().flatten());
+        let candidates = candidates.inspect(|_| cpu_cost::charge_units(1));
         candidates.filter(|(_, keys)| changed.overlaps(keys)).map(|(reader_id, _)| *reader_id).collect()
     }
 }
@@ -120,7 +120,7 @@ mod tests {
             both.iter().for_each(|keys| changed.add_keys(keys));
             let expected =
                 (0..all.len()).filter(|at| both.iter().any(|keys| keys.intersection(&all[*at]).is_some()));
-            let mut found = index.affected(&changed);
+            let mut found = index.affected_watchers(&changed);
             found.sort();
             assert_eq!(found, expected.map(key).collect::<Vec<_>>(), "{both:?}");
         }

@@ -43,7 +43,7 @@ const SCAN_BYTES_MAX: usize = 4 << 20;
 #[derive(Clone, Debug)]
 pub(super) struct Watcher {
     keys: KeyRange,
-    wants_previous: bool,
+    wants_previous_values: bool,
     replay_from_log: bool,
     /// Whether the next revision cannot be reconstructed from the log, so that a new snapshot is needed.
     needs_snapshot: bool,
@@ -77,7 +77,7 @@ pub(super) struct CachedDelivery {
     /// The latest revision when the delivery was built.
     latest_revision: Revision,
     keys: KeyRange,
-    wants_previous: bool,
+    wants_previous_values: bool,
     /// The watcher's position before this delivery. `end_position` is its position afterwards.
     start_position: (Revision, RevisionCursor),
     end_position: (Revision, RevisionCursor, Option<Index>),
@@ -89,8 +89,8 @@ impl CachedDelivery {
     /// delivery moves it forward. A delivery without changes may move only its Raft index.
     fn applies_to(&self, watcher: &Watcher, newest: Revision) -> bool {
         let (next, cursor, at) = &self.end_position;
-        (self.latest_revision, self.start_position.0, self.wants_previous)
-            == (newest, watcher.next_revision, watcher.wants_previous)
+        (self.latest_revision, self.start_position.0, self.wants_previous_values)
+            == (newest, watcher.next_revision, watcher.wants_previous_values)
             && self.start_position.1 == watcher.cursor
             && self.keys == watcher.keys
             && (*next != self.start_position.0
@@ -118,11 +118,11 @@ impl Watcher {
         let WatchQuery { keys, previous, replay_from_log: replays, .. } = watch;
         let until = Revision(next.0.saturating_sub(1));
         // Revision 1 is the empty view, so a watch from there needs only the changes from revision 2 on.
-        let next = if next == Revision(1) && kv.oldest() == next { Revision(2) } else { next };
+        let next = if next == Revision(1) && kv.oldest_revision() == next { Revision(2) } else { next };
         let (cursor, is_stuck) = Default::default();
         let mut watcher = Self {
             keys,
-            wants_previous: previous,
+            wants_previous_values: previous,
             replay_from_log: replays,
             needs_snapshot: is_stuck,
             next_revision: next,
@@ -139,7 +139,7 @@ impl Watcher {
     }
 
     fn restart_with_snapshot(&mut self, state: &StateMachine) {
-        let (at, kv) = (state.index(), state.kv().clone());
+        let (at, kv) = (state.entry_index(), state.kv().clone());
         self.snapshot = Some(PendingWatchSnapshot {
             applied_index: at,
             kv: kv.clone(),
@@ -160,7 +160,7 @@ impl Watcher {
         items: &mut Vec<KeyChange>,
     ) -> bool {
         let (mut begin, mut already_deleted) = (0, KeyRanges::default());
-        for (at, written) in change.written.iter().enumerate() {
+        for (at, written) in change.key_writes.iter().enumerate() {
             let is_new = at >= self.cursor.delivered_writes;
             let is_added = match written {
                 KeyWrite::Put { key, bytes, created, version, lease } => {
@@ -178,7 +178,7 @@ impl Watcher {
                             version: *version,
                             lease: lease.map(Into::into),
                         };
-                        self.add_item(now, change.prev_revision, reader, items)
+                        self.add_key_change(now, change.prev_revision, reader, items)
                     }
                 }
                 KeyWrite::Delete { keys, .. } => {
@@ -198,14 +198,14 @@ impl Watcher {
         true
     }
 
-    fn add_item(
+    fn add_key_change(
         &self,
         now: KeyValue,
         before: Revision,
         reader: &mut KvReader<'_>,
         items: &mut Vec<KeyChange>,
     ) -> bool {
-        let changed = reader.watch_event((now, before), self.wants_previous, items.is_empty());
+        let changed = reader.watch_event((now, before), self.wants_previous_values, items.is_empty());
         let is_added = changed.is_some();
         items.extend(changed);
         is_added
@@ -228,10 +228,10 @@ impl Watcher {
         let deleted = |rest| match keys {
             // The key may already have been removed from the key-value view by compaction.
             KeyRange::One(key) => Box::new([(key.clone(), true)].into_iter()),
-            KeyRange::Between { .. } => kv.deleted_at(rest, at),
+            KeyRange::Between { .. } => kv.scan_deleted_at(rest, at),
         };
         for (key, is_deleted) in rest.iter().flat_map(deleted) {
-            reader.charge_old_read(&key);
+            reader.charge_history_read(&key);
             let is_delivered = !reader.is_budget_exhausted() && {
                 let now = KeyValue {
                     key: key.clone(),
@@ -241,7 +241,9 @@ impl Watcher {
                     version: 0,
                     lease: None,
                 };
-                !is_deleted || already_deleted.contains(&key) || self.add_item(now, before, reader, items)
+                !is_deleted
+                    || already_deleted.contains(&key)
+                    || self.add_key_change(now, before, reader, items)
             };
             if !is_delivered {
                 self.cursor.next_key = Some(key);
@@ -274,13 +276,13 @@ impl Watcher {
     }
 
     /// Returns whether the watcher has not been notified yet that it is up to date at the revision `newest`.
-    pub(super) fn needs_progress(&self, newest: Revision) -> bool {
+    pub(super) fn needs_progress_notification(&self, newest: Revision) -> bool {
         self.reported_revision < newest
     }
 
     /// Returns a lower bound on the Raft index of the watcher's next undelivered change. Returns `None` if there is no
     /// such change, or if the watcher is still receiving a snapshot.
-    pub(super) fn next_entry(&self, applied: AppliedView<'_>) -> Option<Index> {
+    pub(super) fn next_entry_index(&self, applied: AppliedView<'_>) -> Option<Index> {
         let has_change = self.snapshot.is_none() && self.next_revision <= applied.machine().kv().revision();
         has_change.then(|| self.next_location(applied).index())
     }
@@ -295,7 +297,7 @@ impl Watcher {
     /// # Errors
     ///
     /// Returns a [`HaltReason`] if the log cannot be read or an entry cannot be decoded.
-    pub(super) fn read(
+    pub(super) fn next_delivery(
         &mut self,
         applied: AppliedView<'_>,
         bytes_max: usize,
@@ -313,7 +315,7 @@ impl Watcher {
             self.restart_with_snapshot(applied.machine());
             inject_bug!(WatchSkipsCompactedChanges, {
                 self.snapshot = None;
-                self.next_revision = applied.machine().kv().oldest();
+                self.next_revision = applied.machine().kv().oldest_revision();
             });
         }
         let newest = applied.machine().kv().revision();
@@ -342,12 +344,12 @@ impl Watcher {
             && before.next_revision <= newest
         {
             let from = (before.next_revision, before.cursor);
-            let (keys, previous) = (self.keys.clone(), self.wants_previous);
+            let (keys, previous) = (self.keys.clone(), self.wants_previous_values);
             let to = (self.next_revision, self.cursor.clone(), self.scan_index);
             *cached = Some(CachedDelivery {
                 latest_revision: newest,
                 keys,
-                wants_previous: previous,
+                wants_previous_values: previous,
                 start_position: from,
                 end_position: to,
                 changes: changes.clone(),
@@ -364,11 +366,11 @@ impl Watcher {
         wait: ReadBlockingPolicy,
         round: u64,
     ) -> Result<Option<WatchBatch>, HaltReason> {
-        let (kv, last) = (applied.machine().kv(), applied.state.index());
+        let (kv, last) = (applied.machine().kv(), applied.state.applied_index());
         // Skip the log scan if the single watched key is unchanged. There can be thousands of such watchers, because
         // every lock holder watches its own key.
         if let KeyRange::One(key) = &self.keys
-            && kv.modified(key).is_some_and(|modified| modified < self.next_revision)
+            && kv.mod_revision(key).is_some_and(|modified| modified < self.next_revision)
         {
             self.advance_to(kv.revision().plus(1), last + 1);
         }
@@ -393,8 +395,8 @@ impl Watcher {
                     if revision < self.next_revision {
                         continue;
                     }
-                    self.needs_snapshot = revision < kv.oldest()
-                        && change.written.iter().any(|written| self.is_overlapping_range_delete(written));
+                    self.needs_snapshot = revision < kv.oldest_revision()
+                        && change.key_writes.iter().any(|written| self.is_overlapping_range_delete(written));
                     if self.needs_snapshot || !self.add_change(kv, &change, &mut reader, &mut changes.items) {
                         break 'log;
                     }
@@ -425,7 +427,7 @@ fn next_snapshot_page(
     let revision = snapshot.kv.revision();
     let read = |bytes_max| {
         let reader = KvReader::for_page(&snapshot.kv, revision, values).with_response_limit(bytes_max);
-        reader.into_selection(&RangeQuery::new(snapshot.remaining_keys.clone()))
+        reader.into_key_page(&RangeQuery::new(snapshot.remaining_keys.clone()))
     };
     // Ignoring a read error here is safe, because `values` records it.
     let selection = read(bytes_max).ok()?;

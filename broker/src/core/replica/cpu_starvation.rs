@@ -36,30 +36,31 @@ const TRANSFER_INTERVAL_US: u64 = 600_000_000;
 pub(super) struct CpuStarvation {
     window_start: MonotonicTime,
     /// The sum of the delays in the current window, in microseconds.
-    delayed_us: u64,
-    delays: u64,
-    starved_windows: u64,
+    total_delay_us: u64,
+    delay_count: u64,
+    starved_window_count: u64,
     /// The mean delay in the last complete window, in microseconds.
     mean_delay_us: u64,
     /// The longest scheduling delay that each peer has reported in each recent window, newest first, in microseconds.
     peer_delays_us: BTreeMap<BrokerId, [u64; STARVED_WINDOWS_MIN as usize + 1]>,
-    last_transfer: Option<(Term, MonotonicTime)>,
+    last_leadership_transfer: Option<(Term, MonotonicTime)>,
 }
 
 impl CpuStarvation {
     /// Records a tick that fired `late_us` microseconds late.
-    pub(super) fn record_tick(&mut self, now: MonotonicTime, late_us: u64) {
+    pub(super) fn record_tick_delay(&mut self, now: MonotonicTime, late_us: u64) {
         if (DELAY_US_MIN..=DELAY_US_MAX).contains(&late_us) {
-            self.delayed_us += late_us;
-            self.delays += 1;
+            self.total_delay_us += late_us;
+            self.delay_count += 1;
         }
-        let elapsed_us = now.since(self.window_start);
+        let elapsed_us = now.micros_since(self.window_start);
         if elapsed_us < WINDOW_US {
             return;
         }
-        let is_starved = self.delayed_us >= elapsed_us / DELAYED_SHARE_DIVISOR;
-        self.starved_windows = if is_starved { self.starved_windows + 1 } else { 0 };
-        self.mean_delay_us = std::mem::take(&mut self.delayed_us) / std::mem::take(&mut self.delays).max(1);
+        let is_starved = self.total_delay_us >= elapsed_us / DELAYED_SHARE_DIVISOR;
+        self.starved_window_count = if is_starved { self.starved_window_count + 1 } else { 0 };
+        self.mean_delay_us =
+            std::mem::take(&mut self.total_delay_us) / std::mem::take(&mut self.delay_count).max(1);
         self.window_start = now;
         for delays_us in self.peer_delays_us.values_mut() {
             delays_us.rotate_right(1);
@@ -73,14 +74,14 @@ impl CpuStarvation {
         *longest_us = delay_us.max(*longest_us);
     }
 
-    fn is_much_less_delayed(&self, peer: BrokerId) -> bool {
+    fn is_peer_much_less_delayed(&self, peer: BrokerId) -> bool {
         let is_short = |delay_us: &u64| *delay_us <= self.mean_delay_us / SUCCESSOR_DELAY_DIVISOR;
         self.peer_delays_us.get(&peer).is_some_and(|delays_us| delays_us.iter().all(is_short))
     }
 
-    fn may_transfer(&self, now: MonotonicTime, term: Term) -> bool {
-        self.last_transfer.is_none_or(|(last_term, at)| {
-            now.since(at) >= if last_term == term { TRANSFER_RETRY_US } else { TRANSFER_INTERVAL_US }
+    fn may_transfer_leadership(&self, now: MonotonicTime, term: Term) -> bool {
+        self.last_leadership_transfer.is_none_or(|(last_term, at)| {
+            now.micros_since(at) >= if last_term == term { TRANSFER_RETRY_US } else { TRANSFER_INTERVAL_US }
         })
     }
 }
@@ -88,7 +89,7 @@ impl CpuStarvation {
 impl Replica {
     /// Returns the mean delay of this broker's late ticks in milliseconds, if it is starved of CPU.
     pub(in crate::core) fn starvation_delay_ms(&self) -> Option<u64> {
-        (self.starvation.starved_windows >= STARVED_WINDOWS_MIN)
+        (self.starvation.starved_window_count >= STARVED_WINDOWS_MIN)
             .then_some(self.starvation.mean_delay_us / 1000)
     }
 
@@ -97,19 +98,19 @@ impl Replica {
         if self.starvation_delay_ms().is_none()
             || !self.is_leader()
             || self.is_changing_members()
-            || !self.starvation.may_transfer(now, self.term())
+            || !self.starvation.may_transfer_leadership(now, self.term())
         {
             return;
         }
         let successor = members.voters().find(|peer| {
-            self.starvation.is_much_less_delayed(*peer)
+            self.starvation.is_peer_much_less_delayed(*peer)
                 && self.replication_lag(now, *peer).is_some()
                 && self.node.match_index(peer.0) >= self.commit_index()
                 && self.peer_disks.has_space(*peer)
                 && !self.peers_stalled_at.contains_key(peer)
         });
         if let Some(successor) = successor {
-            self.starvation.last_transfer = Some((self.term(), now));
+            self.starvation.last_leadership_transfer = Some((self.term(), now));
             self.node.transfer_leadership(successor.0);
         }
     }

@@ -40,16 +40,18 @@ impl DataLossEstimate {
             lost.end = marks.first_number_from(last + 1);
         }
         for entry in neighbours {
-            let Ok(effects) = EntryEffectIter::open(entry.data.clone()) else { continue };
+            let Ok(effects) = EntryEffectIter::from_entry_data(entry.data.clone()) else { continue };
             for effect in effects.flatten() {
                 let (lost, numbers) = match &effect {
                     EntryEffect::Append(done) => {
                         let offset = done.assignment.offset.0;
-                        (&mut loss.offsets, offset..offset + u64::from(done.op.batch.count()))
+                        (&mut loss.offsets, offset..offset + u64::from(done.op.batch.record_count()))
                     }
                     // The transaction was evaluated at revision `at`, and created the next revision if it changed
                     // anything.
-                    EntryEffect::Commit(done) => (&mut loss.revisions, done.op.at.0 + 1..done.op.at.0 + 1),
+                    EntryEffect::Commit(done) => {
+                        (&mut loss.revisions, done.op.base_revision.0 + 1..done.op.base_revision.0 + 1)
+                    }
                     _ => continue,
                 };
                 if entry.index < first {

@@ -60,7 +60,7 @@ pub fn to_protocol_resource(exhausted: sequor_wal::OsResource) -> SegmentResourc
 
 impl Replica {
     /// Returns the next segment preallocation task. After a failure for lack of space, it retries about once a second.
-    pub(in crate::core) fn poll_preallocate(&mut self, now: MonotonicTime) -> Option<PreallocateTask> {
+    pub(in crate::core) fn poll_preallocate_task(&mut self, now: MonotonicTime) -> Option<PreallocateTask> {
         if now < self.next_preallocation_at {
             return None;
         }
@@ -74,7 +74,7 @@ impl Replica {
 
     /// Returns how many bytes of the log to keep in the page cache. A leader and a follower with readers have no
     /// limit, because slow followers and readers need old entries.
-    pub(super) fn page_cache_limit(&self) -> Option<u64> {
+    pub(super) fn page_cache_limit_bytes(&self) -> Option<u64> {
         (!self.is_leader() && !self.has_readers()).then_some(FOLLOWER_PAGE_CACHE_BYTES)
     }
 
@@ -84,7 +84,7 @@ impl Replica {
             self.next_preallocation_at = now + PREALLOCATE_RETRY_US;
         }
         self.log_mut().handle_preallocated(prepared);
-        self.has_had_reserve |= self.log().has_all_spares();
+        self.has_had_segment_reserve |= self.log().has_all_spares();
         self.update_disk_full(now);
     }
 
@@ -107,9 +107,9 @@ impl Replica {
     }
 
     /// Adds this broker's shortage to a response to the leader.
-    pub(super) fn report_shortage(&self, message: &mut Message) {
+    pub(super) fn attach_log_shortage(&self, message: &mut Message) {
         if carries_shortage(message) {
-            message.reject_hint = self.own_shortage().map_or(0, LogShortage::encode);
+            message.reject_hint = self.local_log_shortage().map_or(0, LogShortage::encode);
         }
     }
 
@@ -128,7 +128,7 @@ impl Replica {
         }
         let is_reachable = |id| self.replication_lag(now, id).is_some();
         let shortage = self.peer_disks.quorum_shortage(members.voters(), is_reachable);
-        if self.disk_full_since.is_some_and(|since| now.since(since) >= self.election_timeout_us()) {
+        if self.disk_full_since.is_some_and(|since| now.micros_since(since) >= self.election_timeout_us()) {
             // A follower with a match index has reported its space to this leader.
             let peers = members.voters().filter(|id| *id != self.id && self.match_index(*id) > 0);
             let with_space = peers.filter(|id| is_reachable(*id) && self.peer_disks.has_space(*id));
@@ -146,7 +146,7 @@ impl Replica {
         self.log().exhausted_resource().map(to_protocol_resource).or(self.checkpoint_shortage)
     }
 
-    fn own_shortage(&self) -> Option<LogShortage> {
+    fn local_log_shortage(&self) -> Option<LogShortage> {
         let resource = self.exhausted_resource()?;
         Some(LogShortage { resource, preallocated_bytes: self.log().preallocated_bytes() })
     }
@@ -164,7 +164,9 @@ impl Replica {
 
     /// Returns whether entries wait in memory, because the log is full and its reserve is used up.
     pub(super) fn is_reserve_exhausted(&self) -> bool {
-        self.is_stalled() && self.log().exhausted_resource().is_some() && self.usable_reserve_bytes() == 0
+        self.is_disk_stalled()
+            && self.log().exhausted_resource().is_some()
+            && self.usable_reserve_bytes() == 0
     }
 
     /// Returns the rejection for client writes while the log cannot create more segments.
@@ -202,24 +204,24 @@ impl Replica {
                 })
         );
         // A keep-alive without an entry needs no space, but its response would wait for the stalled entry.
-        let would_wait = self.is_stalled() && matches!(operation, Operation::KeepAlive(_));
+        let would_wait = self.is_disk_stalled() && matches!(operation, Operation::KeepAlive(_));
         if !would_write && !would_wait {
             return None;
         }
         let may_use_reserve =
             is_essential && self.has_spare_segment() || frees_space && self.usable_reserve_bytes() > 0;
         let shortage = self.disk_full_rejection().filter(|_| !may_use_reserve);
-        shortage.or_else(|| self.is_stalled().then_some(Rejection::Unavailable))
+        shortage.or_else(|| self.is_disk_stalled().then_some(Rejection::Unavailable))
     }
 
     /// Returns whether the disk works and has space for the entries that free space.
     pub(in crate::core) fn can_free_space(&self) -> bool {
-        !self.is_stalled() && (self.limiting_resource().is_none() || self.usable_reserve_bytes() > 0)
+        !self.is_disk_stalled() && (self.limiting_resource().is_none() || self.usable_reserve_bytes() > 0)
     }
 
     /// Returns how many bytes one relocation may write on a full disk. It is at most half a segment, because the
     /// followers have their segment boundaries elsewhere, and may free a segment only after the next relocation.
-    pub(in crate::core) fn relocation_room_bytes(&self) -> u64 {
+    pub(in crate::core) fn relocation_budget_bytes(&self) -> u64 {
         (self.usable_reserve_bytes() * 3 / 4).min(self.log().settings().segment_bytes / 2)
     }
 
@@ -233,8 +235,8 @@ impl Replica {
     }
 
     /// Returns whether the disk works and has space for essential writes, even if the leader rejects client writes.
-    pub(in crate::core) fn can_write_essentials(&self) -> bool {
-        !self.is_stalled() && (self.limiting_resource().is_none() || self.has_spare_segment())
+    pub(in crate::core) fn can_write_essential_entries(&self) -> bool {
+        !self.is_disk_stalled() && (self.limiting_resource().is_none() || self.has_spare_segment())
     }
 }
 
@@ -247,7 +249,7 @@ fn carries_shortage(message: &Message) -> bool {
 /// Returns whether a transaction only deletes keys, or removes a fence. The latter has to write one key.
 fn is_deletion(effect: &EntryEffect) -> bool {
     let EntryEffect::Commit(commit) = effect else { return false };
-    let puts = commit.op.written.iter().filter(|write| matches!(write, KeyWrite::Put { .. })).count();
+    let puts = commit.op.key_writes.iter().filter(|write| matches!(write, KeyWrite::Put { .. })).count();
     match commit.op.fences[..] {
         [] => puts == 0,
         [(_, None)] => puts <= 1,

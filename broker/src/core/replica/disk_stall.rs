@@ -60,9 +60,9 @@ fn has_quorum_without_leader(voters: usize, stalled: usize) -> bool {
 
 impl Replica {
     /// Records that the fsync has completed, or that the blocked write has started.
-    pub(super) fn end_stall(&mut self, now: MonotonicTime) {
+    pub(super) fn end_disk_stall(&mut self, now: MonotonicTime) {
         if let Some(stall) = self.pending_sync.take().filter(PendingSync::is_stalled) {
-            let grace = now + now.since(stall.started_at).max(EXPIRY_GRACE_US);
+            let grace = now + now.micros_since(stall.started_at).max(EXPIRY_GRACE_US);
             self.defer_session_expiry(grace);
         }
     }
@@ -71,7 +71,7 @@ impl Replica {
     /// but at least one election timeout: no keep-alive can have been blocked for longer, even if this broker's own
     /// disk was stalled under the previous leader.
     pub(in crate::core) fn cap_session_grace(&mut self, now: MonotonicTime, state: &StateMachine) {
-        let quiet_ms = self.clock.read(now).saturating_sub(state.log_time_ms());
+        let quiet_ms = self.clock.now_ms(now).saturating_sub(state.log_time_ms());
         let longest_us = self.election_timeout_us().max(quiet_ms.saturating_mul(1000));
         self.expiry_grace_end = self.expiry_grace_end.min(now + longest_us);
     }
@@ -84,18 +84,18 @@ impl Replica {
     /// Returns whether sessions without keep-alives may expire now. They may not while this broker rejects keep-alives,
     /// or during the grace period afterwards.
     pub(in crate::core) fn may_expire_sessions(&self, now: MonotonicTime) -> bool {
-        self.can_write_essentials() && now >= self.expiry_grace_end
+        self.can_write_essential_entries() && now >= self.expiry_grace_end
     }
 
     /// Takes the action that is due for a slow fsync: none, a leadership transfer, or stepping down.
     pub(in crate::core) fn check_disk_stall(&mut self, now: MonotonicTime, members: &ClusterMembership) {
         let election_us = self.election_timeout_us();
-        let is_replaceable = self.is_replaceable(now, members);
+        let is_replaceable = self.has_quorum_without_self(now, members);
         let Some(syncing) = &mut self.pending_sync else { return };
-        match syncing.check(now, is_replaceable, election_us) {
+        match syncing.due_action(now, is_replaceable, election_us) {
             SlowFsyncAction::Nothing | SlowFsyncAction::RejectWrites => {}
             SlowFsyncAction::TransferLeadership => {
-                self.transfer_leadership_above(now, self.node.log().durable());
+                self.transfer_leadership_above_index(now, self.node.log().durable_index());
             }
             SlowFsyncAction::StepDown => self.node.step_down(),
         }
@@ -103,9 +103,9 @@ impl Replica {
 
     /// Transfers leadership to a follower whose durable index exceeds `threshold`, preferring followers with a working
     /// disk.
-    pub(in crate::core) fn transfer_leadership_above(&mut self, now: MonotonicTime, threshold: Index) {
+    pub(in crate::core) fn transfer_leadership_above_index(&mut self, now: MonotonicTime, threshold: Index) {
         let stalled: Vec<u64> = self.stalled_peers(now).map(|peer| peer.0).collect();
-        self.node.transfer_leadership_above(threshold, |peer| !stalled.contains(&peer));
+        self.node.transfer_leadership_above_index(threshold, |peer| !stalled.contains(&peer));
     }
 
     /// Returns the current election timeout, in microseconds. It is adaptive (`election_timeout.rs`).
@@ -114,7 +114,7 @@ impl Replica {
     }
 
     /// Returns the heartbeat interval, in microseconds.
-    pub(in crate::core) fn heartbeat_us(&self) -> u64 {
+    pub(in crate::core) fn heartbeat_interval_us(&self) -> u64 {
         u64::from(self.timing.heartbeat_ticks) * self.tick_us
     }
 
@@ -126,12 +126,12 @@ impl Replica {
 
     /// Returns the peers that have recently reported a stalled disk.
     fn stalled_peers(&self, now: MonotonicTime) -> impl Iterator<Item = BrokerId> {
-        let is_recent = move |at: MonotonicTime| now.since(at) < self.election_timeout_us();
+        let is_recent = move |at: MonotonicTime| now.micros_since(at) < self.election_timeout_us();
         let stalled = self.peers_stalled_at.iter().filter(move |(_, at)| is_recent(**at));
         stalled.map(|(peer, _)| *peer)
     }
 
-    fn is_replaceable(&self, now: MonotonicTime, members: &ClusterMembership) -> bool {
+    fn has_quorum_without_self(&self, now: MonotonicTime, members: &ClusterMembership) -> bool {
         // This runs in every event-loop iteration, so it must not allocate.
         let voters = || members.voters();
         let cannot_commit = |peer: &BrokerId| {
@@ -142,10 +142,10 @@ impl Replica {
 
     /// Flags a heartbeat response if this broker's disk is stalled. The flag is stored in `reject`, which Raft does not
     /// use in that message.
-    pub(super) fn report_disk_stall(&self, now: MonotonicTime, message: &mut Message) {
+    pub(super) fn attach_disk_stall_flag(&self, now: MonotonicTime, message: &mut Message) {
         if is_heartbeat_response(message) {
             let is_stalled =
-                |syncing: PendingSync| now.since(syncing.started_at) >= self.election_timeout_us() / 4;
+                |syncing: PendingSync| now.micros_since(syncing.started_at) >= self.election_timeout_us() / 4;
             message.reject = self.pending_sync.is_some_and(is_stalled);
         }
     }
@@ -159,7 +159,7 @@ impl Replica {
     }
 
     /// Returns whether the fsync in flight has taken so long that a leader stops writing.
-    pub(in crate::core) fn is_stalled(&self) -> bool {
+    pub(in crate::core) fn is_disk_stalled(&self) -> bool {
         self.pending_sync.is_some_and(|syncing| syncing.is_stalled())
     }
 }

@@ -95,7 +95,7 @@ impl ElectionTimeout {
     }
 
     /// Records the latency of an fsync, in microseconds.
-    pub(super) fn record_sync(&mut self, micros: u64) {
+    pub(super) fn record_sync_latency(&mut self, micros: u64) {
         if self.sync_latencies_us.len() == SYNC_SAMPLES_MAX {
             self.sync_latencies_us.pop_front();
         }
@@ -103,15 +103,15 @@ impl ElectionTimeout {
     }
 
     /// Records a tick that fired `late_us` microseconds late.
-    pub(super) fn record_tick(&mut self, now: MonotonicTime, late_us: u64) {
-        if now.since(self.window_start) >= DELAY_WINDOW_US {
+    pub(super) fn record_tick_delay(&mut self, now: MonotonicTime, late_us: u64) {
+        if now.micros_since(self.window_start) >= DELAY_WINDOW_US {
             (self.longest_delays_us, self.window_start) = ([0; 2], now);
         }
         let [longest, second] = self.longest_delays_us;
         if late_us <= DELAY_US_MAX {
             self.longest_delays_us = [longest.max(late_us), second.max(late_us.min(longest))];
         }
-        self.update_decay(now);
+        self.decay_multiplier(now);
     }
 
     /// Records the scheduling delay that the leader reports for itself, in microseconds.
@@ -125,12 +125,12 @@ impl ElectionTimeout {
         self.longest_delays_us[1]
     }
 
-    fn update_decay(&mut self, now: MonotonicTime) {
+    fn decay_multiplier(&mut self, now: MonotonicTime) {
         let required = self.required_multiplier().min(self.soft_multiplier_max());
         let (multiplier, since) = self.decaying_multiplier;
         if required >= multiplier {
             self.decaying_multiplier = (required, now);
-        } else if now.since(since) >= HALF_LIFE_US {
+        } else if now.micros_since(since) >= HALF_LIFE_US {
             self.decaying_multiplier = (required.max(multiplier / 2), now);
         }
     }
@@ -198,7 +198,7 @@ mod tests {
 
     fn timeout_ms_after_syncs(syncs_ms: &[u64]) -> u64 {
         let mut timeout = ElectionTimeout::new(150_000, MonotonicTime(0));
-        syncs_ms.iter().for_each(|ms| timeout.record_sync(ms * 1000));
+        syncs_ms.iter().for_each(|ms| timeout.record_sync_latency(ms * 1000));
         timeout.current_us() / 1000
     }
 
@@ -214,7 +214,7 @@ mod tests {
         let mut timeout = ElectionTimeout::new(150_000, MonotonicTime(0));
         let mut timeout_ms = |round_trip_ms: u64| {
             timeout.set_round_trip(round_trip_ms * 1000);
-            timeout.record_tick(MonotonicTime(0), 0);
+            timeout.record_tick_delay(MonotonicTime(0), 0);
             timeout.current_us() / 1000
         };
         assert_eq!([37, 100, 400, 2_000, 1].map(&mut timeout_ms), [150, 450, 1_650, 3_000, 150]);
@@ -246,7 +246,7 @@ mod tests {
     fn multiplier_after_ticks(ticks: &[(u64, u64)]) -> u64 {
         let mut timeout = ElectionTimeout::new(150_000, MonotonicTime(0));
         ticks.iter().for_each(|(at_s, late_ms)| {
-            timeout.record_tick(MonotonicTime::from_ms(at_s * 1000), late_ms * 1000);
+            timeout.record_tick_delay(MonotonicTime::from_ms(at_s * 1000), late_ms * 1000);
         });
         timeout.multiplier()
     }
@@ -277,9 +277,9 @@ mod tests {
     fn multiplier_decays_within_minutes() {
         let mut timeout = ElectionTimeout::new(150_000, MonotonicTime(0));
         let second = |at: u64| MonotonicTime::from_ms(at * 1000);
-        (1..=2).for_each(|at| timeout.record_tick(second(at), 900_000));
+        (1..=2).for_each(|at| timeout.record_tick_delay(second(at), 900_000));
         let mut after = |at| {
-            timeout.record_tick(second(at), 0);
+            timeout.record_tick_delay(second(at), 0);
             timeout.multiplier()
         };
         assert_eq!([9, 60, 75, 134, 136, 196].map(&mut after), [6, 6, 3, 3, 1, 1]);

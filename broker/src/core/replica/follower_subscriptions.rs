@@ -28,23 +28,23 @@ const LAG_TIMEOUT_US_MIN: u64 = 500_000;
 #[derive(Debug, Default)]
 pub(super) struct FollowerSubscriptions {
     /// When this broker last had a reader, or a request for a subscription.
-    had_readers_at: Option<u64>,
+    last_reader_tick: Option<u64>,
     /// When the last commit index arrived that was tracked and is applied.
-    in_sync_at: Option<u64>,
+    last_in_sync_tick: Option<u64>,
     /// The commit index that is tracked until it is applied, and when it arrived.
-    tracked_commit: Option<(Index, u64)>,
+    unapplied_commit: Option<(Index, u64)>,
     followers: BTreeMap<BrokerId, FollowerState>,
 }
 
 /// What the leader knows about a follower.
 #[derive(Debug, Default)]
 struct FollowerState {
-    heard_at: u64,
+    last_message_tick: u64,
     /// Whether the follower was announced as unreachable after its last message.
-    is_announced: bool,
+    is_announced_unreachable: bool,
     has_readers: bool,
     /// The highest commit index that was sent to the follower.
-    sent_commit: Index,
+    sent_commit_index: Index,
 }
 
 impl FollowerSubscriptions {
@@ -54,17 +54,17 @@ impl FollowerSubscriptions {
     }
 
     pub(super) fn record_applied(&mut self, applied: Index) {
-        if let Some((_, arrived_at)) = self.tracked_commit.take_if(|(commit, _)| *commit <= applied) {
-            self.in_sync_at = Some(arrived_at);
+        if let Some((_, arrived_at)) = self.unapplied_commit.take_if(|(commit, _)| *commit <= applied) {
+            self.last_in_sync_tick = Some(arrived_at);
         }
     }
 }
 
 impl Replica {
     /// Returns the earliest tick that is within the lag timeout.
-    fn recent_from(&self) -> u64 {
+    fn lag_window_start_tick(&self) -> u64 {
         let timeout_us = LAG_TIMEOUT_US_MIN.max(LAG_ELECTION_TIMEOUTS * self.election_timeout_us());
-        self.node.ticks().saturating_sub(timeout_us / self.tick_us)
+        self.node.tick_count().saturating_sub(timeout_us / self.tick_us)
     }
 
     /// Returns whether this broker is the leader, or a follower that has a leader and is in sync.
@@ -73,33 +73,37 @@ impl Replica {
         self.is_leader()
             || self.leader().is_some()
                 && !self.is_replaying()
-                && !self.node.is_backlog_full()
-                && self.subscriptions.in_sync_at.is_some_and(|at| at >= self.recent_from())
+                && !self.node.is_write_backlog_full()
+                && self.subscriptions.last_in_sync_tick.is_some_and(|at| at >= self.lag_window_start_tick())
     }
 
     /// Records the commit index in a message from the leader, if it has one.
     pub(super) fn record_leader_commit(&mut self, commit: Option<Index>) {
-        let arrived = commit.map(|commit| (commit, self.node.ticks()));
-        self.subscriptions.tracked_commit = self.subscriptions.tracked_commit.or(arrived);
+        let arrived = commit.map(|commit| (commit, self.node.tick_count()));
+        self.subscriptions.unapplied_commit = self.subscriptions.unapplied_commit.or(arrived);
         self.subscriptions.record_applied(self.node.applied_index());
     }
 
     /// Records that this broker has a reader, or is about to have one.
-    pub(in crate::core) fn record_readers(&mut self) {
-        self.subscriptions.had_readers_at = Some(self.node.ticks());
+    pub(in crate::core) fn record_reader_activity(&mut self) {
+        self.subscriptions.last_reader_tick = Some(self.node.tick_count());
     }
 
     /// Returns whether this broker has had a reader within the lag timeout.
     pub(super) fn has_readers(&self) -> bool {
-        self.subscriptions.had_readers_at.is_some_and(|at| at >= self.recent_from())
+        self.subscriptions.last_reader_tick.is_some_and(|at| at >= self.lag_window_start_tick())
     }
 
     /// Records a message from a peer, if this broker is the leader.
     pub(super) fn record_follower_message(&mut self, from: BrokerId, has_readers: bool) {
         if self.is_leader() {
             let follower = self.subscriptions.followers.entry(from).or_default();
-            *follower =
-                FollowerState { heard_at: self.node.ticks(), is_announced: false, has_readers, ..*follower };
+            *follower = FollowerState {
+                last_message_tick: self.node.tick_count(),
+                is_announced_unreachable: false,
+                has_readers,
+                ..*follower
+            };
         }
     }
 
@@ -111,7 +115,7 @@ impl Replica {
             _ => return,
         };
         if let Some(follower) = self.subscriptions.followers.get_mut(&BrokerId(message.to)) {
-            follower.sent_commit = follower.sent_commit.max(commit);
+            follower.sent_commit_index = follower.sent_commit_index.max(commit);
         }
     }
 
@@ -124,18 +128,20 @@ impl Replica {
         }
         let mut notices = Vec::new();
         for (id, follower) in &mut self.subscriptions.followers {
-            if follower.has_readers && follower.sent_commit < commit && self.node.match_index(id.0) >= commit
+            if follower.has_readers
+                && follower.sent_commit_index < commit
+                && self.node.match_index(id.0) >= commit
             {
-                follower.sent_commit = commit;
+                follower.sent_commit_index = commit;
                 notices.push(self.node.commit_notice(id.0));
             }
         }
-        notices.into_iter().for_each(|notice| self.enqueue_message(notice, 0, self.clock.read(now)));
+        notices.into_iter().for_each(|notice| self.enqueue_message(notice, 0, self.clock.now_ms(now)));
     }
 
     /// Returns whether this leader has announced a follower as unreachable, and has not heard from it since.
-    pub(in crate::core) fn is_announced(&self, id: BrokerId) -> bool {
-        self.subscriptions.followers.get(&id).is_some_and(|follower| follower.is_announced)
+    pub(in crate::core) fn is_announced_unreachable(&self, id: BrokerId) -> bool {
+        self.subscriptions.followers.get(&id).is_some_and(|follower| follower.is_announced_unreachable)
     }
 
     /// Returns the next follower that this leader has not heard from for the lag timeout, once per silence.
@@ -146,11 +152,12 @@ impl Replica {
         if !self.is_leader() {
             return None;
         }
-        let (heard_at, recent_from) = (self.node.ticks(), self.recent_from());
+        let (last_message_tick, recent_from) = (self.node.tick_count(), self.lag_window_start_tick());
         members.iter().map(|entry| entry.member.id).filter(|id| *id != self.id).find(|id| {
-            let unknown = FollowerState { heard_at, ..FollowerState::default() };
+            let unknown = FollowerState { last_message_tick, ..FollowerState::default() };
             let follower = self.subscriptions.followers.entry(*id).or_insert(unknown);
-            follower.heard_at < recent_from && !std::mem::replace(&mut follower.is_announced, true)
+            follower.last_message_tick < recent_from
+                && !std::mem::replace(&mut follower.is_announced_unreachable, true)
         })
     }
 }

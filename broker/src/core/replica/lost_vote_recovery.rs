@@ -86,13 +86,13 @@ pub struct RaftStateReport {
     /// The member's current term.
     pub term: Term,
     /// The index, term and chained checksum of the member's last entry, whether fsynced or not.
-    pub last: (Index, Term, u32),
+    pub last_entry: (Index, Term, u32),
     /// The index of the member's last applied entry.
-    pub applied: Index,
+    pub applied_index: Index,
     /// The members as of the last applied entry.
     pub members: ClusterMembership,
     /// Whether the member still has its own vote. If not, `term` is the latest term in its log.
-    pub has_vote: bool,
+    pub is_vote_intact: bool,
 }
 
 /// Collects the reports of the other members, until a broker that has lost its vote can safely vote again.
@@ -100,7 +100,7 @@ pub struct RaftStateReport {
 pub struct VoteRecovery {
     broker: BrokerId,
     /// The latest member list from any report, and the term and last entry of this broker's own log.
-    known: RaftStateReport,
+    own_report: RaftStateReport,
     /// The peers that this broker has ever been connected to.
     known_peers: BTreeSet<BrokerId>,
     /// The term and last entry of each member that has responded.
@@ -110,12 +110,12 @@ pub struct VoteRecovery {
 }
 
 impl VoteRecovery {
-    /// Starts a recovery with no reports. `known` is derived from this broker's own log.
+    /// Starts a recovery with no reports. `own_report` is derived from this broker's own log.
     #[must_use]
-    pub fn new(broker: BrokerId, known: RaftStateReport) -> Self {
+    pub fn new(broker: BrokerId, own_report: RaftStateReport) -> Self {
         Self {
             broker,
-            known,
+            own_report,
             known_peers: BTreeSet::new(),
             reports: BTreeMap::new(),
             has_peer_lost_vote: false,
@@ -125,10 +125,13 @@ impl VoteRecovery {
     /// Starts a recovery from a checkpoint's state, for a broker whose log cannot be trusted.
     #[must_use]
     pub fn from_state(broker: BrokerId, start: &CoreStartupState) -> Self {
-        let EntryId { index, term, chain } = start.position();
+        let EntryId { index, term, chained_crc } = start.last_entry();
         let members = ClusterMembership::clone(start.state().members());
-        let last = (index, term, chain);
-        Self::new(broker, RaftStateReport { term, last, applied: index, members, has_vote: false })
+        let last_entry = (index, term, chained_crc);
+        Self::new(
+            broker,
+            RaftStateReport { term, last_entry, applied_index: index, members, is_vote_intact: false },
+        )
     }
 
     /// Also requires a report from each of these peers, unless it has left the cluster.
@@ -139,29 +142,30 @@ impl VoteRecovery {
 
     /// Records a member's report.
     pub fn record_report(&mut self, from: BrokerId, report: RaftStateReport) {
-        let (index, term, chain) = report.last;
-        self.reports.insert(from, (report.term, EntryId { index, term, chain }));
-        self.has_peer_lost_vote |= !report.has_vote;
-        if report.applied > self.known.applied {
-            (self.known.applied, self.known.members) = (report.applied, report.members);
+        let (index, term, chained_crc) = report.last_entry;
+        self.reports.insert(from, (report.term, EntryId { index, term, chained_crc }));
+        self.has_peer_lost_vote |= !report.is_vote_intact;
+        if report.applied_index > self.own_report.applied_index {
+            (self.own_report.applied_index, self.own_report.members) = (report.applied_index, report.members);
         }
     }
 
     /// Returns the report that this broker gives to another broker that has lost its vote.
     #[must_use]
     pub fn own_report(&self) -> &RaftStateReport {
-        &self.known
+        &self.own_report
     }
 
     /// Returns the latest known members.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
-        self.known.members.iter().map(|entry| &entry.member)
+        self.own_report.members.iter().map(|entry| &entry.member)
     }
 
     /// Returns the members whose reports are still missing.
     #[must_use]
     pub fn missing_reports(&self) -> Vec<BrokerId> {
-        let known_peers = self.known_peers.iter().copied().filter(|id| !self.known.members.has_left(*id));
+        let known_peers =
+            self.known_peers.iter().copied().filter(|id| !self.own_report.members.has_left(*id));
         let all: BTreeSet<_> = self.members().map(|member| member.id).chain(known_peers).collect();
         all.into_iter().filter(|id| *id != self.broker && !self.reports.contains_key(id)).collect()
     }
@@ -175,17 +179,17 @@ impl VoteRecovery {
 
     /// Returns whether another member's log is more up to date than this broker's.
     #[must_use]
-    pub fn is_behind(&self) -> bool {
-        let (index, term, _) = self.known.last;
+    pub fn is_log_behind(&self) -> bool {
+        let (index, term, _) = self.own_report.last_entry;
         self.most_up_to_date_log().is_some_and(|(_, best)| (best.term, best.index) > (term, index))
     }
 
     /// Returns a safe term and vote to restart with, or `None` until all required members have responded.
     #[must_use]
-    pub fn vote(&self) -> Option<Vote> {
+    pub fn safe_vote(&self) -> Option<Vote> {
         let is_enough = self.missing_reports().is_empty();
         inject_bug!(VoteWithoutAskingAll, let is_enough = !self.reports.is_empty());
-        let term = self.reports.values().map(|(term, _)| *term).fold(self.known.term, Term::max);
+        let term = self.reports.values().map(|(term, _)| *term).fold(self.own_report.term, Term::max);
         let term = if self.has_peer_lost_vote { term + UNRECORDED_TERMS_MAX } else { term };
         is_enough.then_some(Vote { term, voted_for: self.broker.0 })
     }
@@ -196,14 +200,24 @@ impl BrokerCore {
     /// not yet applied the entries that were known to be committed at startup.
     #[must_use]
     pub fn raft_state_report(&self) -> Option<RaftStateReport> {
-        let is_up_to_date = self.halt.is_none() && self.state.index() >= self.replica.commit_at_startup();
-        is_up_to_date.then(|| self.build_report(self.replica.term().max(self.log().latest_term()), true))
+        let is_up_to_date =
+            self.halt.is_none() && self.state.applied_index() >= self.replica.commit_at_startup();
+        is_up_to_date.then(|| {
+            self.build_raft_state_report(self.replica.term().max(self.log().highest_durable_term()), true)
+        })
     }
 
-    fn build_report(&self, term: Term, has_vote: bool) -> RaftStateReport {
-        let (last, members) = (self.log().last(), ClusterMembership::clone(self.state.machine().members()));
-        let last = (last.index, last.term, last.chain);
-        RaftStateReport { term, last, applied: self.state.index(), members, has_vote }
+    fn build_raft_state_report(&self, term: Term, is_vote_intact: bool) -> RaftStateReport {
+        let (last_entry, members) =
+            (self.log().last_entry_id(), ClusterMembership::clone(self.state.machine().members()));
+        let last_entry = (last_entry.index, last_entry.term, last_entry.chained_crc);
+        RaftStateReport {
+            term,
+            last_entry,
+            applied_index: self.state.applied_index(),
+            members,
+            is_vote_intact,
+        }
     }
 
     /// Applies the committed log of a broker that has lost its vote, and starts a vote recovery from the result.
@@ -211,11 +225,14 @@ impl BrokerCore {
     #[must_use]
     pub fn into_vote_recovery(mut self) -> VoteRecovery {
         let mut before = None;
-        while self.halt.is_none() && before != Some(self.state.index()) {
-            before = Some(self.state.index());
+        while self.halt.is_none() && before != Some(self.state.applied_index()) {
+            before = Some(self.state.applied_index());
             self.run_iteration(crate::core::time::MonotonicTime(0), 0);
         }
-        VoteRecovery::new(self.settings.broker, self.build_report(self.log().latest_term(), false))
+        VoteRecovery::new(
+            self.settings.broker,
+            self.build_raft_state_report(self.log().highest_durable_term(), false),
+        )
     }
 }
 
@@ -225,27 +242,27 @@ mod tests {
 
     use super::*;
 
-    fn report(term: Term, applied: Index, ids: &[u64]) -> RaftStateReport {
+    fn report(term: Term, applied_index: Index, ids: &[u64]) -> RaftStateReport {
         let member = |id: &u64| {
             let address = format!("127.0.0.1:{}", 7400 + id);
-            Member { id: BrokerId(*id), address, certificate: [u8::try_from(*id).unwrap(); 32] }
+            Member { id: BrokerId(*id), address, certificate_fingerprint: [u8::try_from(*id).unwrap(); 32] }
         };
         let genesis =
             InitialClusterConfig::new(ids.iter().map(member).collect(), ClusterWideSettings::default())
                 .unwrap();
-        let (last, members) = ((applied, term, 0), ClusterMembership::initial(&genesis));
-        RaftStateReport { term, last, applied, members, has_vote: true }
+        let (last_entry, members) = ((applied_index, term, 0), ClusterMembership::initial(&genesis));
+        RaftStateReport { term, last_entry, applied_index, members, is_vote_intact: true }
     }
 
     #[test]
     fn all_other_members_must_report_and_the_highest_term_is_adopted() {
         let mut recovery = VoteRecovery::new(BrokerId(1), report(4, 10, &[1, 2, 3]));
-        assert_eq!(recovery.vote(), None);
+        assert_eq!(recovery.safe_vote(), None);
         recovery.record_report(BrokerId(2), report(7, 5, &[1, 2]));
         assert_eq!(recovery.missing_reports(), [BrokerId(3)], "an older member list is ignored");
-        assert_eq!(recovery.vote(), None);
+        assert_eq!(recovery.safe_vote(), None);
         recovery.record_report(BrokerId(3), report(6, 10, &[1, 2, 3]));
-        assert_eq!(recovery.vote(), Some(Vote { term: 7, voted_for: 1 }));
+        assert_eq!(recovery.safe_vote(), Some(Vote { term: 7, voted_for: 1 }));
     }
 
     #[test]
@@ -254,7 +271,7 @@ mod tests {
         recovery.record_report(BrokerId(3), report(4, 20, &[1, 3, 4]));
         assert_eq!(recovery.missing_reports(), [BrokerId(4)]);
         recovery.record_report(BrokerId(4), report(3, 20, &[1, 3, 4]));
-        assert_eq!(recovery.vote(), Some(Vote { term: 4, voted_for: 1 }));
+        assert_eq!(recovery.safe_vote(), Some(Vote { term: 4, voted_for: 1 }));
     }
 
     #[test]
@@ -270,8 +287,9 @@ mod tests {
     #[test]
     fn terms_are_skipped_if_a_peer_has_also_lost_its_vote() {
         let mut recovery = VoteRecovery::new(BrokerId(1), report(4, 10, &[1, 2]));
-        recovery.record_report(BrokerId(2), RaftStateReport { has_vote: false, ..report(5, 10, &[1, 2]) });
-        assert_eq!(recovery.vote(), Some(Vote { term: 5 + UNRECORDED_TERMS_MAX, voted_for: 1 }));
+        recovery
+            .record_report(BrokerId(2), RaftStateReport { is_vote_intact: false, ..report(5, 10, &[1, 2]) });
+        assert_eq!(recovery.safe_vote(), Some(Vote { term: 5 + UNRECORDED_TERMS_MAX, voted_for: 1 }));
     }
 
     #[test]
@@ -282,13 +300,13 @@ mod tests {
         recovery.record_report(BrokerId(3), report(5, 20, &[1, 2, 3]));
         assert_eq!(
             recovery.most_up_to_date_log(),
-            Some((BrokerId(3), EntryId { index: 20, term: 5, chain: 0 }))
+            Some((BrokerId(3), EntryId { index: 20, term: 5, chained_crc: 0 }))
         );
     }
 
     #[test]
     fn single_voter_recovers_its_vote_without_peers() {
         let recovery = VoteRecovery::new(BrokerId(1), report(4, 10, &[1]));
-        assert_eq!(recovery.vote(), Some(Vote { term: 4, voted_for: 1 }));
+        assert_eq!(recovery.safe_vote(), Some(Vote { term: 4, voted_for: 1 }));
     }
 }

@@ -48,7 +48,7 @@ use raft_configuration::{conf_change, conf_state, is_same_conf};
 use raft_node::RaftNode;
 pub(super) use raft_node::RaftOutput;
 use raft_storage::LogStorage;
-pub(super) use raft_storage::{EntryFetchRequest, SCAN_READ_AHEAD_BYTES, from_raft, scan_fetch};
+pub(super) use raft_storage::{EntryFetchRequest, SCAN_READ_AHEAD_BYTES, from_raft, prefetch_for_scan};
 use round_trips::PeerRoundTrips;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{BrokerId, BrokerReadiness, ClockStatus, LeaderChanged, RaftRole};
@@ -106,7 +106,7 @@ pub(super) struct Replica {
     /// No segment is preallocated before this time.
     next_preallocation_at: MonotonicTime,
     /// Whether the log has ever had its full reserve of preallocated segments.
-    has_had_reserve: bool,
+    has_had_segment_reserve: bool,
     /// As the leader, this broker expires no session before this time, because it may have rejected keep-alives.
     expiry_grace_end: MonotonicTime,
     /// The first commit index that this broker received from a leader. It is catching up until it has applied that
@@ -138,7 +138,7 @@ impl Replica {
         inject_bug!(MemberWithoutMembers if applied == 0 && state.members().get(settings.broker).is_none(),
             let conf = raft::eraftpb::ConfState::default());
         let storage = LogStorage::new(log, conf, commit.max(applied));
-        let has_had_reserve = storage.log.has_all_spares();
+        let has_had_segment_reserve = storage.log.has_all_spares();
         let node = RaftNode::new(settings.broker.0, storage, applied, settings.timing, settings.seed);
         Self {
             id: settings.broker,
@@ -167,7 +167,7 @@ impl Replica {
             disk_full_since: None,
             checkpoint_shortage: None,
             next_preallocation_at: now,
-            has_had_reserve,
+            has_had_segment_reserve,
             expiry_grace_end: now,
             catch_up_target: None,
             peer_feature_levels: BTreeMap::new(),
@@ -180,20 +180,20 @@ impl Replica {
 
     /// Advances the timers to `now`. Returns whether a tick was due.
     pub(super) fn tick(&mut self, now: MonotonicTime) -> bool {
-        let due = now.since(self.next_tick) / self.tick_us + u64::from(now >= self.next_tick);
-        let late_us = now.since(self.wake_at.max(self.next_tick));
+        let due = now.micros_since(self.next_tick) / self.tick_us + u64::from(now >= self.next_tick);
+        let late_us = now.micros_since(self.wake_at.max(self.next_tick));
         if due > 0 {
-            self.election_timeout.record_tick(now, late_us);
-            self.starvation.record_tick(now, late_us);
+            self.election_timeout.record_tick_delay(now, late_us);
+            self.starvation.record_tick_delay(now, late_us);
         }
-        if !self.is_replaying() && !self.node.is_backlog_full() {
+        if !self.is_replaying() && !self.node.is_write_backlog_full() {
             if due > 0 && self.is_leader() {
                 self.extend_quorum_check(now);
             }
             let multiplier = self.election_timeout.multiplier();
             (0..self.ticks_to_apply(due, late_us)).for_each(|_| self.node.tick(multiplier));
         }
-        if self.node.leader().is_some() && (!self.is_leader() || self.node.can_evaluate()) {
+        if self.node.leader().is_some() && (!self.is_leader() || self.node.can_evaluate_requests()) {
             self.election_timeout.record_leader_elected();
         }
         if due > 0 {
@@ -204,7 +204,7 @@ impl Replica {
             };
             self.send_snapshot_notices(now);
         }
-        if self.last_write_at.is_some_and(|at| now.since(at) >= SYNC_MARKER_DELAY_US) {
+        if self.last_write_at.is_some_and(|at| now.micros_since(at) >= SYNC_MARKER_DELAY_US) {
             self.last_write_at = None;
             self.log_mut().request_sync_marker();
         }
@@ -213,16 +213,16 @@ impl Replica {
 
     /// Returns the next task that writes and fsyncs the log, unless one is already running.
     pub(super) fn poll_write_task(&mut self, now: MonotonicTime) -> Option<WriteTask> {
-        let cached = self.page_cache_limit();
+        let cached = self.page_cache_limit_bytes();
         self.log_mut().set_page_cache_limit(cached);
         let task = self.log_mut().poll_write();
         if task.is_some() {
-            self.end_stall(now);
+            self.end_disk_stall(now);
             // The broker is not idle while the task runs, however long that takes.
             self.last_write_at = None;
         }
         // A write that cannot start for lack of a segment counts as a slow fsync.
-        let is_blocked = || self.log().last_index() > self.log().durable();
+        let is_blocked = || self.log().last_index() > self.log().durable_index();
         if self.pending_sync.is_none() && (task.is_some() || is_blocked()) {
             self.pending_sync = Some(PendingSync::new(now));
         }
@@ -230,12 +230,12 @@ impl Replica {
     }
 
     /// Handles the completion of a write task.
-    pub(super) fn handle_synced(&mut self, now: MonotonicTime, done: WriteCompletion) {
+    pub(super) fn handle_write_completion(&mut self, now: MonotonicTime, done: WriteCompletion) {
         self.log_mut().handle_synced(done);
         if let Some(syncing) = self.pending_sync {
-            self.election_timeout.record_sync(now.since(syncing.started_at));
+            self.election_timeout.record_sync_latency(now.micros_since(syncing.started_at));
         }
-        self.end_stall(now);
+        self.end_disk_stall(now);
         self.last_write_at = Some(now);
     }
 
@@ -256,13 +256,13 @@ impl Replica {
     pub(super) fn handle_suspension(&mut self, micros: u64) {
         self.next_tick = self.next_tick + micros;
         self.wake_at = self.wake_at + micros;
-        self.clock.advance_without_margin(micros);
+        self.clock.advance_without_drift_margin(micros);
     }
 
     /// Returns when to tick next. An idle broker sleeps until a heartbeat or an election is due.
     pub(super) fn next_timeout(&mut self, is_idle: bool) -> MonotonicTime {
         let ticks = if self.deferred_ticks == 0 && is_idle {
-            self.node.ticks_until_due(self.election_timeout.multiplier())
+            self.node.ticks_until_next_timer(self.election_timeout.multiplier())
         } else {
             1
         };
@@ -284,7 +284,7 @@ impl Replica {
     /// to be sent.
     pub(super) fn is_idle(&self, applied: Index) -> bool {
         let is_written = self.pending_sync.is_none() && self.last_write_at.is_none();
-        let is_applied = applied == self.node.last_index() && self.log().durable() == applied;
+        let is_applied = applied == self.node.last_index() && self.log().durable_index() == applied;
         is_written && is_applied && self.outbox.is_empty()
     }
 
@@ -327,13 +327,13 @@ impl Replica {
     ///
     /// This is the single definition of *ready*, used by `sequor dev`, test clusters and service managers.
     pub(super) fn readiness(&self) -> BrokerReadiness {
-        let has_begun = !self.is_leader() || self.node.can_evaluate();
+        let has_begun = !self.is_leader() || self.node.can_evaluate_requests();
         let has_caught_up =
             self.is_leader() || self.catch_up_target.is_some_and(|goal| self.node.applied_index() >= goal);
         match (self.exhausted_resource(), self.leader()) {
             (Some(lacking), _) => BrokerReadiness::Full(lacking),
-            (None, _) if !self.has_had_reserve => BrokerReadiness::Preparing,
-            (None, _) if self.is_stalled() => BrokerReadiness::DiskStalled,
+            (None, _) if !self.has_had_segment_reserve => BrokerReadiness::Preparing,
+            (None, _) if self.is_disk_stalled() => BrokerReadiness::DiskStalled,
             (None, Some(_)) if !has_caught_up || self.is_replaying() => BrokerReadiness::CatchingUp,
             (None, Some(_)) if has_begun => BrokerReadiness::Ready,
             (None, _) => BrokerReadiness::NoLeader,
@@ -357,7 +357,7 @@ impl Replica {
 
     /// Returns the current log time in milliseconds.
     pub(super) fn log_time_ms(&self, now: MonotonicTime) -> u64 {
-        self.clock.read(now)
+        self.clock.now_ms(now)
     }
 
     /// Returns the log clock, which leadership changes and applied entries update.
@@ -377,13 +377,13 @@ impl Replica {
     }
 
     /// Returns the wall-clock time that the brokers agree on, in milliseconds since the Unix epoch.
-    pub(super) fn agreed_ms(&self) -> i64 {
-        self.cluster_clock.agreed_ms()
+    pub(super) fn agreed_wall_ms(&self) -> i64 {
+        self.cluster_clock.agreed_wall_ms()
     }
 
     /// Returns the agreed wall-clock time, and the offset of this machine's clock from it.
     pub(super) fn wall_clock(&self) -> ClockStatus {
-        self.cluster_clock.clock()
+        self.cluster_clock.status()
     }
 
     /// Returns the highest feature level that a member supports. Returns 0 if it has sent no message yet, because it
@@ -404,8 +404,8 @@ impl Replica {
 /// Methods for proposing, committing and applying entries.
 impl Replica {
     /// Returns whether this broker is the leader and has applied every committed entry of earlier terms.
-    pub(super) fn can_evaluate(&self) -> bool {
-        self.node.can_evaluate()
+    pub(super) fn can_evaluate_requests(&self) -> bool {
+        self.node.can_evaluate_requests()
     }
 
     /// Returns whether the leader has capacity to propose another entry of the maximum size.
@@ -454,13 +454,13 @@ impl Replica {
     }
 
     /// Returns a byte range of an entry's data, including that of a proposed entry that is not in the log yet.
-    pub(super) fn read_range(
+    pub(super) fn read_entry_bytes(
         &self,
         index: Index,
         part: Range<usize>,
         wait: ReadBlockingPolicy,
     ) -> Result<Bytes, ReadError> {
-        self.node.read_range(index, part, wait)
+        self.node.read_entry_bytes(index, part, wait)
     }
 
     /// Returns the next request for entries that must be read from disk for Raft, with its disk reads.
@@ -469,24 +469,24 @@ impl Replica {
     }
 
     /// Lets Raft continue with the entries that were read from disk for it.
-    pub(super) fn handle_fetched(&mut self, wanted: EntryFetchRequest) {
-        self.node.handle_fetched(wanted);
+    pub(super) fn handle_fetched_entries(&mut self, wanted: EntryFetchRequest) {
+        self.node.handle_fetched_entries(wanted);
     }
 
     /// Returns whether Raft has pending output (a `Ready`) for the core.
-    pub(super) fn has_work(&self) -> bool {
-        self.node.has_work()
+    pub(super) fn has_raft_output(&self) -> bool {
+        self.node.has_output()
     }
 
     /// Returns Raft's next output for the core: messages, committed entries and completed ReadIndex rounds. After an
     /// error, the broker must halt.
-    pub(super) fn next_work(&mut self) -> Result<Option<RaftOutput>, ReadError> {
-        self.node.next_work()
+    pub(super) fn next_raft_output(&mut self) -> Result<Option<RaftOutput>, ReadError> {
+        self.node.next_output()
     }
 
     /// Reports the applied index to Raft.
-    pub(super) fn set_applied(&mut self, index: Index) {
-        self.node.set_applied(index);
+    pub(super) fn set_applied_index(&mut self, index: Index) {
+        self.node.set_applied_index(index);
         self.subscriptions.record_applied(index);
     }
 

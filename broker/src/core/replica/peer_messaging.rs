@@ -43,7 +43,7 @@ impl Replica {
     ) -> Result<(), HaltReason> {
         self.check_snapshot_frees_space(from, &message.raft)?;
         // Too much unsynced data is in memory. Drop the message; the peer will resend it.
-        if self.node.is_backlog_full() {
+        if self.node.is_write_backlog_full() {
             return Ok(());
         }
         let kind = message.raft.get_msg_type();
@@ -54,9 +54,9 @@ impl Replica {
         if kind == MessageType::MsgTimeoutNow && self.is_replaying() {
             return Ok(());
         }
-        self.peer_feature_levels.insert(from, message.level);
+        self.peer_feature_levels.insert(from, message.feature_level);
         self.last_contact.insert(from, now);
-        self.cluster_clock.record(from, now, message.wall_ms);
+        self.cluster_clock.record_broker_time(from, now, message.wall_ms);
         let (log_time_ms, term) = (message.log_time_ms, message.raft.term);
         let delay_us = u64::from(message.scheduling_delay_ms) * 1000;
         self.starvation.record_peer_delay(from, delay_us);
@@ -90,16 +90,16 @@ impl Replica {
     /// One lost packet stalls its stream until it is retransmitted, which takes several election timeouts on a link
     /// with a full queue. Activity that came with a message does not count, because Raft has seen that message. It may
     /// have been a former leader's request for votes.
-    pub(in crate::core) fn record_activity(
+    pub(in crate::core) fn record_peer_activity(
         &mut self,
         now: MonotonicTime,
         peer: BrokerId,
         since: MonotonicTime,
     ) {
-        let is_stalled = |at: &MonotonicTime| *at < since && now.since(*at) < MESSAGE_DELAY_US_MAX;
+        let is_stalled = |at: &MonotonicTime| *at < since && now.micros_since(*at) < MESSAGE_DELAY_US_MAX;
         if self.last_contact.get(&peer).is_some_and(is_stalled) {
             inject_bug!(NarrowActivityIgnored, return);
-            self.node.record_alive(peer.0);
+            self.node.record_peer_alive(peer.0);
         }
     }
 
@@ -108,8 +108,8 @@ impl Replica {
     pub(super) fn extend_quorum_check(&mut self, now: MonotonicTime) {
         let configured_us = u64::from(self.timing.election_ticks) * self.tick_us;
         let grace_us = (QUORUM_GRACE_ELECTION_TIMEOUTS * configured_us).min(QUORUM_GRACE_US_MAX);
-        for (peer, _) in self.last_contact.iter().filter(|(_, at)| now.since(**at) < grace_us) {
-            self.node.record_alive(peer.0);
+        for (peer, _) in self.last_contact.iter().filter(|(_, at)| now.micros_since(**at) < grace_us) {
+            self.node.record_peer_alive(peer.0);
         }
     }
 
@@ -137,7 +137,7 @@ impl Replica {
         }
         let contact_timeout_us = REACHABLE_ELECTION_TIMEOUTS * self.election_timeout_us();
         let is_reachable =
-            self.last_contact.get(&member).is_some_and(|at| now.since(*at) < contact_timeout_us);
+            self.last_contact.get(&member).is_some_and(|at| now.micros_since(*at) < contact_timeout_us);
         is_reachable.then(|| self.node.last_index().saturating_sub(self.node.match_index(member.0)))
     }
 
@@ -154,8 +154,8 @@ impl Replica {
     }
 
     /// Notifies Raft of what has become durable, and sends the messages that waited for it.
-    pub(in crate::core) fn on_persisted(&mut self, now: MonotonicTime) -> Result<(), HaltReason> {
-        let messages = self.node.on_persisted();
+    pub(in crate::core) fn on_log_persisted(&mut self, now: MonotonicTime) -> Result<(), HaltReason> {
+        let messages = self.node.on_log_persisted();
         self.send(now, messages)
     }
 
@@ -174,15 +174,15 @@ impl Replica {
         now: MonotonicTime,
         messages: Vec<Message>,
     ) -> Result<(), HaltReason> {
-        let log_time_ms = self.clock.read(now);
+        let log_time_ms = self.clock.now_ms(now);
         for mut raft in messages {
             self.node.annotate_heartbeat(&mut raft);
             self.node.annotate_vote_response(&mut raft);
-            self.report_disk_stall(now, &mut raft);
-            self.report_shortage(&mut raft);
-            self.report_log_size(&mut raft);
+            self.attach_disk_stall_flag(now, &mut raft);
+            self.attach_log_shortage(&mut raft);
+            self.attach_log_size(&mut raft);
             self.record_sent_commit(&raft);
-            if let Some(chain) = self.prev_log_chain(&raft)? {
+            if let Some(chain) = self.prev_log_checksum(&raft)? {
                 self.enqueue_message(raft, chain, log_time_ms);
             }
         }
@@ -190,16 +190,17 @@ impl Replica {
     }
 
     /// Puts a message into the outbox, with the sender fields that every message carries.
-    pub(super) fn enqueue_message(&mut self, raft: Message, chain: u32, log_time_ms: u64) {
+    pub(super) fn enqueue_message(&mut self, raft: Message, prev_log_checksum: u32, log_time_ms: u64) {
         let held_up_ms =
             u16::try_from(self.election_timeout.scheduling_delay_us() / 1000).unwrap_or(u16::MAX);
-        let (level, wall_ms) = (self.feature_level, self.cluster_clock.outgoing_ms(self.is_leader()));
+        let (feature_level, wall_ms) =
+            (self.feature_level, self.cluster_clock.outgoing_wall_ms(self.is_leader()));
         let message = PeerMessage {
             raft,
-            chain,
+            prev_log_checksum,
             log_time_ms,
             wall_ms,
-            level,
+            feature_level,
             scheduling_delay_ms: held_up_ms,
             has_readers: self.has_readers(),
         };
@@ -209,12 +210,12 @@ impl Replica {
     /// Returns the chained checksum of the log at a `MsgAppend`'s prevLogIndex, or 0 for other messages.
     ///
     /// Returns `None` if the `MsgAppend` is stale because a newer leader overwrote the entry at its prevLogIndex.
-    fn prev_log_chain(&self, message: &Message) -> Result<Option<u32>, ReadError> {
+    fn prev_log_checksum(&self, message: &Message) -> Result<Option<u32>, ReadError> {
         if message.get_msg_type() != MessageType::MsgAppend {
             return Ok(Some(0));
         }
-        let before = self.node.log().position(message.index)?;
-        Ok(before.filter(|before| before.term == message.log_term).map(|before| before.chain))
+        let before = self.node.log().entry_id(message.index)?;
+        Ok(before.filter(|before| before.term == message.log_term).map(|before| before.chained_crc))
     }
 
     /// Verifies Raft's Log Matching property: if both logs have an entry with the same index and term, they must be
@@ -229,12 +230,16 @@ impl Replica {
             return Ok(());
         }
         // Raft ignores an append below its commit index, and the checksum of the next one covers this entry too.
-        if before.index < self.commit_index() && !self.log().is_position_in_memory(before.index) {
+        if before.index < self.commit_index() && !self.log().is_entry_id_in_memory(before.index) {
             return Ok(());
         }
-        match self.node.log().position(before.index)? {
-            Some(own) if own.term == before.log_term && own.chain != message.chain => {
-                Err(HaltReason::LogDiverged { index: own.index, expected: message.chain, found: own.chain })
+        match self.node.log().entry_id(before.index)? {
+            Some(own) if own.term == before.log_term && own.chained_crc != message.prev_log_checksum => {
+                Err(HaltReason::LogDiverged {
+                    index: own.index,
+                    expected: message.prev_log_checksum,
+                    found: own.chained_crc,
+                })
             }
             _ => Ok(()),
         }

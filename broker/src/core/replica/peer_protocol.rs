@@ -15,7 +15,7 @@
 //! ```
 //!
 //! `lag` is the sender's scheduling delay. Bit 0 of `flags` means "rejected", and bit 1 that the sender serves
-//! subscriptions. `crc` covers everything except the entry data. `chain` protects that data: it is the running checksum
+//! subscriptions. `crc` covers everything except the entry data. `prev_log_checksum` protects that data: it is the running checksum
 //! of the sender's whole log before the first entry of the message. The receiver extends it over the entries.
 //!
 //! Some fields depend on the kind of message:
@@ -62,7 +62,7 @@ const ENTRY_CONF_CHANGE: u8 = 2;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerHello {
     /// The sender's [`PEER_VERSIONS`].
-    pub versions: (u16, u16),
+    pub protocol_versions: (u16, u16),
     /// The sender's cluster ID.
     pub cluster: ClusterId,
     /// The timeline of the sender's cluster.
@@ -75,11 +75,11 @@ pub struct PeerHello {
     /// connection belongs to a process that no longer runs.
     pub boot_id: u64,
     /// The newest feature level that the sender supports.
-    pub level: u16,
+    pub feature_level: u16,
     /// First index of the sender's log.
     pub first_index: u64,
     /// Index, term and chain checksum of the last entry in the sender's log.
-    pub last: (u64, u64, u32),
+    pub last_entry: (u64, u64, u32),
 }
 
 impl PeerHello {
@@ -115,14 +115,14 @@ pub struct PeerMessage {
     /// The Raft message.
     pub raft: Message,
     /// Running checksum of the sender's log before the first entry in the message; 0 except in appends.
-    pub chain: u32,
+    pub prev_log_checksum: u32,
     /// The sender's log time, in milliseconds.
     pub log_time_ms: u64,
     /// Wall-clock time in milliseconds since the Unix epoch. A leader sends the time that the brokers agree on; the
     /// other brokers send their local time.
     pub wall_ms: i64,
     /// The sender's feature level.
-    pub level: u16,
+    pub feature_level: u16,
     /// The sender's recurring scheduling delay in milliseconds, caused by waiting for a CPU or by long event-loop
     /// iterations.
     pub scheduling_delay_ms: u16,
@@ -171,10 +171,10 @@ impl PeerMessage {
         let heads = HEADER_BYTES + raft.context.len() + raft.entries.len() * ENTRY_HEADER_BYTES;
         let mut out = BytesMut::with_capacity(heads);
         out.put_u32_le(0);
-        out.put_u16_le(kind_of(raft.get_msg_type()));
+        out.put_u16_le(wire_code_of(raft.get_msg_type()));
         let flag = |is_set, flag| if is_set { flag } else { 0 };
         out.put_u16_le(flag(raft.reject, FLAG_REJECT) | flag(self.has_readers, FLAG_HAS_READERS));
-        out.put_u16_le(self.level);
+        out.put_u16_le(self.feature_level);
         out.put_u16_le(self.scheduling_delay_ms);
         out.put_u32_le(len_u32(raft.entries.len()));
         for number in [raft.to, raft.from, raft.term, raft.log_term, raft.index] {
@@ -184,7 +184,7 @@ impl PeerMessage {
             out.put_u64_le(number);
         }
         out.put_i64_le(self.wall_ms);
-        out.put_u32_le(self.chain);
+        out.put_u32_le(self.prev_log_checksum);
         out.put_u32_le(len_u32(raft.context.len()));
         out.put_slice(&raft.context);
         for entry in &raft.entries {
@@ -199,7 +199,7 @@ impl PeerMessage {
         }
         let crc = crc32fast::hash(&out[4..]);
         out[..4].copy_from_slice(&crc.to_le_bytes());
-        interleave(&out.freeze(), HEADER_BYTES + raft.context.len(), &raft.entries)
+        interleave_headers_and_data(&out.freeze(), HEADER_BYTES + raft.context.len(), &raft.entries)
     }
 
     /// Decodes a message. Entry data is not copied: it stays a slice of `bytes`.
@@ -219,7 +219,7 @@ impl PeerMessage {
         let expected = head.get_u32_le();
         let kind = head.get_u16_le();
         let flags = head.get_u16_le();
-        let level = head.get_u16_le();
+        let feature_level = head.get_u16_le();
         let scheduling_delay_ms = head.get_u16_le();
         let entries = head.get_u32_le();
         // Rust evaluates the fields of a struct expression in source order, which here is the order of the wire format.
@@ -236,12 +236,12 @@ impl PeerMessage {
         };
         let log_time_ms = head.get_u64_le();
         let wall_ms = head.get_i64_le();
-        let chain = head.get_u32_le();
+        let prev_log_checksum = head.get_u32_le();
         let context_bytes = head.get_u32_le();
         if entries > ENTRIES_MAX || context_bytes > CONTEXT_BYTES_MAX {
             return Err(PeerDecodeError::OverLimit);
         }
-        let context = split(&mut bytes, context_bytes as usize)?;
+        let context = take_bytes(&mut bytes, context_bytes as usize)?;
         crc.update(&context);
         raft.context = context;
         for _ in 0..entries {
@@ -257,12 +257,20 @@ impl PeerMessage {
         raft.set_msg_type(message_type(kind).ok_or(PeerDecodeError::UnknownKind(kind))?);
         raft.reject = flags & FLAG_REJECT != 0;
         let has_readers = flags & FLAG_HAS_READERS != 0;
-        Ok(Self { raft, chain, log_time_ms, wall_ms, level, scheduling_delay_ms, has_readers })
+        Ok(Self {
+            raft,
+            prev_log_checksum,
+            log_time_ms,
+            wall_ms,
+            feature_level,
+            scheduling_delay_ms,
+            has_readers,
+        })
     }
 }
 
 /// Returns the chunks of a message, with each entry's data placed after its header.
-fn interleave(heads: &Bytes, first_header: usize, entries: &[RaftEntry]) -> Vec<Bytes> {
+fn interleave_headers_and_data(heads: &Bytes, first_header: usize, entries: &[RaftEntry]) -> Vec<Bytes> {
     let mut chunks = Vec::with_capacity(1 + 2 * entries.len());
     chunks.push(heads.slice(..first_header));
     for (at, entry) in entries.iter().enumerate() {
@@ -274,7 +282,7 @@ fn interleave(heads: &Bytes, first_header: usize, entries: &[RaftEntry]) -> Vec<
 }
 
 fn decode_entry(bytes: &mut Bytes, crc: &mut crc32fast::Hasher) -> Result<RaftEntry, PeerDecodeError> {
-    let mut head = split(bytes, ENTRY_HEADER_BYTES)?;
+    let mut head = take_bytes(bytes, ENTRY_HEADER_BYTES)?;
     crc.update(&head);
     let length = head.get_u32_le() as usize;
     if length > ENTRY_BYTES_MAX {
@@ -291,11 +299,11 @@ fn decode_entry(bytes: &mut Bytes, crc: &mut crc32fast::Hasher) -> Result<RaftEn
     }
     entry.index = head.get_u64_le();
     entry.term = head.get_u64_le();
-    entry.data = split(bytes, length)?;
+    entry.data = take_bytes(bytes, length)?;
     Ok(entry)
 }
 
-fn split(bytes: &mut Bytes, length: usize) -> Result<Bytes, PeerDecodeError> {
+fn take_bytes(bytes: &mut Bytes, length: usize) -> Result<Bytes, PeerDecodeError> {
     if bytes.len() < length { Err(PeerDecodeError::Malformed) } else { Ok(bytes.split_to(length)) }
 }
 
@@ -321,7 +329,7 @@ const KINDS: [(u16, MessageType); 12] = [
 ];
 
 /// Returns the wire code of a message type, or 0 if the type is not allowed between brokers.
-fn kind_of(message_type: MessageType) -> u16 {
+fn wire_code_of(message_type: MessageType) -> u16 {
     KINDS.iter().find(|(_, known)| *known == message_type).map_or(0, |(kind, _)| *kind)
 }
 

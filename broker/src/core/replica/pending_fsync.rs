@@ -21,7 +21,7 @@ pub(super) enum SlowFsyncAction {
 pub(super) struct PendingSync {
     pub(super) started_at: MonotonicTime,
     /// The time since which the other voters could form a quorum without this broker.
-    replaceable_since: MonotonicTime,
+    peers_have_quorum_since: MonotonicTime,
     /// When the core last checked this fsync.
     last_checked: MonotonicTime,
     action: SlowFsyncAction,
@@ -29,7 +29,12 @@ pub(super) struct PendingSync {
 
 impl PendingSync {
     pub(super) fn new(now: MonotonicTime) -> Self {
-        Self { started_at: now, replaceable_since: now, last_checked: now, action: SlowFsyncAction::Nothing }
+        Self {
+            started_at: now,
+            peers_have_quorum_since: now,
+            last_checked: now,
+            action: SlowFsyncAction::Nothing,
+        }
     }
 
     /// Returns whether the fsync has taken so long that a leader stops writing.
@@ -38,7 +43,7 @@ impl PendingSync {
     }
 
     /// Returns the action that the leader must take now because of this slow fsync.
-    pub(super) fn check(
+    pub(super) fn due_action(
         &mut self,
         now: MonotonicTime,
         is_replaceable: bool,
@@ -46,18 +51,21 @@ impl PendingSync {
     ) -> SlowFsyncAction {
         // If the event loop was paused, the core has received no peer reports, so it cannot know whether another broker
         // could take over as the leader.
-        let was_paused = now.since(self.last_checked) >= election_us / 2;
+        let was_paused = now.micros_since(self.last_checked) >= election_us / 2;
         self.last_checked = now;
         if !is_replaceable || was_paused {
-            self.replaceable_since = now;
+            self.peers_have_quorum_since = now;
         }
-        self.action = match (now.since(self.started_at), now.since(self.replaceable_since)) {
-            (waited, _) if waited >= STALL_ELECTION_TIMEOUTS_MAX * election_us => SlowFsyncAction::StepDown,
-            (_, replaceable) if replaceable >= 2 * election_us => SlowFsyncAction::StepDown,
-            (_, replaceable) if replaceable >= election_us => SlowFsyncAction::TransferLeadership,
-            (waited, _) if waited >= election_us / 2 => SlowFsyncAction::RejectWrites,
-            _ => SlowFsyncAction::Nothing,
-        };
+        self.action =
+            match (now.micros_since(self.started_at), now.micros_since(self.peers_have_quorum_since)) {
+                (waited, _) if waited >= STALL_ELECTION_TIMEOUTS_MAX * election_us => {
+                    SlowFsyncAction::StepDown
+                }
+                (_, replaceable) if replaceable >= 2 * election_us => SlowFsyncAction::StepDown,
+                (_, replaceable) if replaceable >= election_us => SlowFsyncAction::TransferLeadership,
+                (waited, _) if waited >= election_us / 2 => SlowFsyncAction::RejectWrites,
+                _ => SlowFsyncAction::Nothing,
+            };
         self.action
     }
 }

@@ -8,7 +8,7 @@ use sequor_state::cluster::members::ClusterMembership;
 
 /// Returns the Raft configuration for these members.
 pub(super) fn conf_state(members: &ClusterMembership) -> ConfState {
-    let ids = |roles: &[MemberRole]| members.with_roles(roles).map(|id| id.0).collect::<Vec<_>>();
+    let ids = |roles: &[MemberRole]| members.ids_with_roles(roles).map(|id| id.0).collect::<Vec<_>>();
     let mut conf = ConfState::default();
     inject_bug!(MemberLearnerCounted if !members.is_joint(), {
         conf.set_voters(ids(&[MemberRole::Voter, MemberRole::Learner]));
@@ -89,13 +89,13 @@ mod tests {
         let member = |id: u8| Member {
             id: BrokerId(id.into()),
             address: format!("broker-{id}:7400"),
-            certificate: [id; 32],
+            certificate_fingerprint: [id; 32],
         };
         let three = ClusterMembership::initial(
             &InitialClusterConfig::new((1..=3).map(member).collect(), ClusterWideSettings::default())
                 .unwrap(),
         );
-        let Member { id, address, certificate } = member(4);
+        let Member { id, address, certificate_fingerprint: certificate } = member(4);
         let steps =
             [MemberChange::Add { address, certificate, replaces: Some(BrokerId(2)) }, MemberChange::Promote];
         let after = |members: ClusterMembership, change| {

@@ -27,12 +27,12 @@ pub(super) struct LogStorage {
     /// The log.
     pub log: Log,
     conf: ConfState,
-    commit: Index,
+    commit_index: Index,
     failure: RefCell<Option<ReadError>>,
     /// Entries that Raft needs, but that another thread must first read from disk.
     pending_fetches: RefCell<Vec<EntryFetchRequest>>,
     /// The first index of each fetch that is pending or in flight.
-    awaited_indexes: RefCell<BTreeSet<Index>>,
+    fetching_indexes: RefCell<BTreeSet<Index>>,
     /// The first index of the last completed fetch, until it is used. If the OS has already evicted that entry from the
     /// page cache, the core blocks on the disk.
     fetched_index: Cell<Option<Index>>,
@@ -53,19 +53,19 @@ pub(in crate::core) const SCAN_READ_AHEAD_BYTES: u64 = 1 << 20;
 pub(super) const ELECTION_SCAN_BYTES_MAX: u64 = 64 << 20;
 
 impl LogStorage {
-    /// Creates the storage for a recovered log. `commit` is the last index known to be committed. `conf` is the
+    /// Creates the storage for a recovered log. `commit_index` is the last index known to be committed. `conf` is the
     /// configuration after the last applied entry.
-    pub(super) fn new(log: Log, conf: ConfState, commit: Index) -> Self {
-        let commit = commit.min(log.last_index());
-        let commit = commit.max(inferred_commit(&log, commit));
+    pub(super) fn new(log: Log, conf: ConfState, commit_index: Index) -> Self {
+        let commit_index = commit_index.min(log.last_index());
+        let commit_index = commit_index.max(inferred_commit_index(&log, commit_index));
         let (failure, wanted, awaited) = (RefCell::default(), RefCell::default(), RefCell::default());
         Self {
             log,
             conf,
-            commit,
+            commit_index,
             failure,
             pending_fetches: wanted,
-            awaited_indexes: awaited,
+            fetching_indexes: awaited,
             fetched_index: Cell::new(None),
         }
     }
@@ -75,54 +75,54 @@ impl LogStorage {
         let request = self.pending_fetches.get_mut().pop()?;
         let missing =
             (request.first_index - 1..=request.first_index).filter(|index| !self.log.is_in_memory(*index));
-        Some((request, missing.map(|index| scan_fetch(&self.log, index)).collect()))
+        Some((request, missing.map(|index| prefetch_for_scan(&self.log, index)).collect()))
     }
 
     /// Records that the entries starting at `from` were just read into memory.
-    pub(super) fn set_fetched(&mut self, from: Index) {
-        self.awaited_indexes.get_mut().remove(&from);
+    pub(super) fn mark_fetched(&mut self, from: Index) {
+        self.fetching_indexes.get_mut().remove(&from);
         self.fetched_index.set(Some(from));
     }
 
     /// Returns whether the entries starting at `from` are being read from disk.
     pub(super) fn is_fetching(&self, from: Index) -> bool {
-        self.awaited_indexes.borrow().contains(&from)
+        self.fetching_indexes.borrow().contains(&from)
     }
 
     /// Returns whether the core may now read the chained checksum before the entry `next`, which an append carries. If
     /// not, requests a disk read.
     pub(super) fn prepare_empty_append(&self, next: Index) -> bool {
-        let is_ready = self.take_fetched(next) || self.log.is_position_in_memory(next - 1);
+        let is_ready = self.take_fetched_mark(next) || self.log.is_entry_id_in_memory(next - 1);
         if !is_ready {
             self.request_fetch(next, GetEntriesContext::empty(true));
         }
         is_ready
     }
 
-    fn take_fetched(&self, from: Index) -> bool {
+    fn take_fetched_mark(&self, from: Index) -> bool {
         self.fetched_index.get() == Some(from) && self.fetched_index.take().is_some()
     }
 
     fn request_fetch(&self, first_index: Index, context: GetEntriesContext) {
-        if self.awaited_indexes.borrow_mut().insert(first_index) {
+        if self.fetching_indexes.borrow_mut().insert(first_index) {
             self.pending_fetches.borrow_mut().push(EntryFetchRequest { first_index, context });
         }
     }
 
     /// Reads those entries at the start of `low..high` that are in memory. Returns `None` if there is none. An append
     /// also needs the entry before them.
-    fn resident_entries(
+    fn in_memory_entries(
         &self,
         low: Index,
         high: Index,
         bytes_max: u64,
         is_append: bool,
     ) -> Result<Option<Vec<Entry>>, ReadError> {
-        let was_fetched = self.take_fetched(low);
-        if is_append && !was_fetched && !self.log.is_position_in_memory(low - 1) {
+        let was_fetched = self.take_fetched_mark(low);
+        if is_append && !was_fetched && !self.log.is_entry_id_in_memory(low - 1) {
             return Ok(None);
         }
-        match self.log.entries_with(low..high, bytes_max, ReadBlockingPolicy::Never) {
+        match self.log.entries_with_policy(low..high, bytes_max, ReadBlockingPolicy::Never) {
             Err(ReadError::NotInMemory { .. }) if was_fetched => {
                 self.log.entries(low, high, bytes_max).map(Some)
             }
@@ -149,7 +149,7 @@ impl LogStorage {
         self.failure.get_mut().take()
     }
 
-    fn fail(&self, error: ReadError) {
+    fn record_failure(&self, error: ReadError) {
         self.failure.borrow_mut().get_or_insert(error);
     }
 }
@@ -158,9 +158,9 @@ impl Storage for LogStorage {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let vote = self.log.vote();
         let mut hard_state = HardState::default();
-        hard_state.set_term(vote.term.max(self.log.last().term));
+        hard_state.set_term(vote.term.max(self.log.last_entry_id().term));
         hard_state.set_vote(if vote.term == hard_state.term { vote.voted_for } else { 0 });
-        hard_state.set_commit(self.commit);
+        hard_state.set_commit(self.commit_index);
         Ok(RaftState { hard_state, conf_state: self.conf.clone() })
     }
 
@@ -172,7 +172,7 @@ impl Storage for LogStorage {
         context: GetEntriesContext,
     ) -> raft::Result<Vec<RaftEntry>> {
         let entries = match bytes_max.into() {
-            Some(bytes_max) => self.resident_entries(low, high, bytes_max, context.can_async()),
+            Some(bytes_max) => self.in_memory_entries(low, high, bytes_max, context.can_async()),
             None => self.entries_for_election_scan(low, high).map(Some),
         };
         match entries {
@@ -189,7 +189,7 @@ impl Storage for LogStorage {
             Err(error) => {
                 // Raft would panic on an error, so record the error and return no entries. The core halts before it
                 // sends any resulting message.
-                self.fail(error);
+                self.record_failure(error);
                 Ok(Vec::new())
             }
         }
@@ -214,7 +214,7 @@ impl Storage for LogStorage {
 }
 
 /// Returns the disk read for a sequential reader whose next entry, at `index`, is not in memory.
-pub(in crate::core) fn scan_fetch(log: &Log, index: Index) -> PrefetchTask {
+pub(in crate::core) fn prefetch_for_scan(log: &Log, index: Index) -> PrefetchTask {
     log.prefetch_task(index, 0..usize::MAX).with_read_ahead(SCAN_READ_AHEAD_BYTES)
 }
 
@@ -223,7 +223,7 @@ pub(in crate::core) fn scan_fetch(log: &Log, index: Index) -> PrefetchTask {
 ///
 /// A broker may have learned that a change is committed and then lost that knowledge in a crash. Without this
 /// inference, former voters could elect it while the new voters elect a second leader.
-fn inferred_commit(log: &Log, commit: Index) -> Index {
+fn inferred_commit_index(log: &Log, commit: Index) -> Index {
     let uncommitted = log.entries(commit + 1, log.last_index() + 1, u64::MAX).unwrap_or_default();
     let changes = uncommitted.iter().rev().filter(|entry| entry.kind == EntryKind::ConfChange);
     changes.map(|entry| entry.index).nth(1).unwrap_or(commit)

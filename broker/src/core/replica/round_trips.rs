@@ -31,7 +31,7 @@ impl PeerRoundTrips {
     pub(super) fn record(&mut self, now: MonotonicTime, peer: BrokerId, micros: u64) {
         let fresh = WindowedMinimum { window_start: now, current_us: micros, previous_us: micros };
         let minimum = self.by_peer.entry(peer).or_insert(fresh);
-        *minimum = match now.since(minimum.window_start) / WINDOW_US {
+        *minimum = match now.micros_since(minimum.window_start) / WINDOW_US {
             0 => WindowedMinimum { current_us: minimum.current_us.min(micros), ..*minimum },
             1 => WindowedMinimum { previous_us: minimum.current_us, ..fresh },
             _ => fresh,

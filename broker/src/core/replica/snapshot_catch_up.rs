@@ -43,12 +43,12 @@ impl Replica {
         for to in self.node.followers_needing_snapshot() {
             let mut message = Message { to, from, term, index, ..Message::default() };
             message.set_msg_type(MessageType::MsgSnapshot);
-            self.enqueue_message(message, 0, self.clock.read(now));
+            self.enqueue_message(message, 0, self.clock.now_ms(now));
         }
     }
 
     /// Adds the size of the log to a heartbeat, in a field that Raft does not use there.
-    pub(super) fn report_log_size(&self, message: &mut Message) {
+    pub(super) fn attach_log_size(&self, message: &mut Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat {
             message.reject_hint = self.trimmed_log_bytes;
         }
@@ -67,7 +67,7 @@ impl Replica {
         }
         let settings = self.log().settings();
         let room_bytes =
-            self.log().file_bytes().saturating_sub(settings.spares as u64 * settings.segment_bytes);
+            self.log().file_bytes().saturating_sub(settings.spare_segments as u64 * settings.segment_bytes);
         match (1..=room_bytes).contains(&message.reject_hint) {
             true => Err(HaltReason::NeedsSnapshot { leader }),
             false => Ok(()),
@@ -89,7 +89,7 @@ impl Replica {
         if committed + 1 < message.index {
             return Err(HaltReason::NeedsSnapshot { leader });
         }
-        let (from, term, index) = (self.id.0, message.term, committed.min(self.log().durable()));
+        let (from, term, index) = (self.id.0, message.term, committed.min(self.log().durable_index()));
         let mut ack = Message { to: leader.0, from, term, index, commit: index, ..Message::default() };
         ack.set_msg_type(MessageType::MsgAppendResponse);
         self.send(now, vec![ack])

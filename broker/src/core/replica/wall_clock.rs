@@ -23,11 +23,11 @@ use crate::core::time::MonotonicTime;
 #[derive(Debug, Default)]
 pub(super) struct ClusterClock {
     /// The local wall-clock time, in milliseconds since the Unix epoch.
-    own_ms: i64,
+    local_wall_ms: i64,
     /// The agreed time, in milliseconds since the Unix epoch.
-    agreed_ms: i64,
+    agreed_wall_ms: i64,
     /// Each broker's wall-clock time at time 0 of the core's monotonic clock, in milliseconds since the Unix epoch.
-    reported_ms: BTreeMap<BrokerId, i64>,
+    wall_origins_ms: BTreeMap<BrokerId, i64>,
 }
 
 fn monotonic_ms(now: MonotonicTime) -> i64 {
@@ -36,8 +36,8 @@ fn monotonic_ms(now: MonotonicTime) -> i64 {
 
 impl ClusterClock {
     /// Records the wall-clock time that a broker reports.
-    pub(super) fn record(&mut self, broker: BrokerId, now: MonotonicTime, ms: i64) {
-        self.reported_ms.insert(broker, ms.saturating_sub(monotonic_ms(now)));
+    pub(super) fn record_broker_time(&mut self, broker: BrokerId, now: MonotonicTime, ms: i64) {
+        self.wall_origins_ms.insert(broker, ms.saturating_sub(monotonic_ms(now)));
     }
 
     /// Records the local wall-clock time, and updates the agreed time. A follower adopts the leader's time; otherwise
@@ -50,37 +50,42 @@ impl ClusterClock {
         voters: impl Iterator<Item = BrokerId>,
     ) {
         let (id, own_ms) = own;
-        self.record(id, now, own_ms);
-        let reported =
-            match leader.filter(|leader| *leader != id).and_then(|leader| self.reported_ms.get(&leader)) {
-                Some(reported) => *reported,
-                None => self.median(voters).unwrap_or(self.reported_ms[&id]),
-            };
-        (self.own_ms, self.agreed_ms) = (own_ms, reported.saturating_add(monotonic_ms(now)));
+        self.record_broker_time(id, now, own_ms);
+        let reported = match leader
+            .filter(|leader| *leader != id)
+            .and_then(|leader| self.wall_origins_ms.get(&leader))
+        {
+            Some(reported) => *reported,
+            None => self.median_origin_ms(voters).unwrap_or(self.wall_origins_ms[&id]),
+        };
+        (self.local_wall_ms, self.agreed_wall_ms) = (own_ms, reported.saturating_add(monotonic_ms(now)));
     }
 
     /// Returns the median clock, or the earlier of the two middle ones: a late action is safer than an early one.
-    fn median(&self, voters: impl Iterator<Item = BrokerId>) -> Option<i64> {
+    fn median_origin_ms(&self, voters: impl Iterator<Item = BrokerId>) -> Option<i64> {
         let mut reported: smallvec::SmallVec<[i64; 9]> =
-            voters.filter_map(|voter| self.reported_ms.get(&voter).copied()).collect();
+            voters.filter_map(|voter| self.wall_origins_ms.get(&voter).copied()).collect();
         reported.sort_unstable();
         reported.get(reported.len().checked_sub(1)? / 2).copied()
     }
 
     /// Returns the agreed time as of the last event-loop iteration, in milliseconds since the Unix epoch.
-    pub(super) fn agreed_ms(&self) -> i64 {
-        self.agreed_ms
+    pub(super) fn agreed_wall_ms(&self) -> i64 {
+        self.agreed_wall_ms
     }
 
     /// Returns the time to send to peers, in milliseconds since the Unix epoch: the agreed time on the leader, the
     /// local time otherwise.
-    pub(super) fn outgoing_ms(&self, is_leader: bool) -> i64 {
-        if is_leader { self.agreed_ms } else { self.own_ms }
+    pub(super) fn outgoing_wall_ms(&self, is_leader: bool) -> i64 {
+        if is_leader { self.agreed_wall_ms } else { self.local_wall_ms }
     }
 
     /// Returns the agreed time and the local clock's offset from it.
-    pub(super) fn clock(&self) -> ClockStatus {
-        ClockStatus { now_ms: self.agreed_ms, ahead_ms: self.own_ms.saturating_sub(self.agreed_ms) }
+    pub(super) fn status(&self) -> ClockStatus {
+        ClockStatus {
+            now_ms: self.agreed_wall_ms,
+            ahead_ms: self.local_wall_ms.saturating_sub(self.agreed_wall_ms),
+        }
     }
 }
 
@@ -91,32 +96,36 @@ mod tests {
     const DAY_MS: i64 = 86_400_000;
 
     /// Returns the agreed time of broker 1 at 5 s, if the other brokers reported the given times at 2 s.
-    fn agreed(own_ms: i64, others: &[(u64, i64)], leader: u64) -> i64 {
+    fn agreed_time_ms(own_ms: i64, others: &[(u64, i64)], leader: u64) -> i64 {
         let mut clock = ClusterClock::default();
         for (other, ms) in others {
-            clock.record(BrokerId(*other), MonotonicTime::from_ms(2000), *ms);
+            clock.record_broker_time(BrokerId(*other), MonotonicTime::from_ms(2000), *ms);
         }
         let voters = (1..=others.len() as u64 + 1).map(BrokerId);
         clock.update(MonotonicTime::from_ms(5000), (BrokerId(1), own_ms), Some(BrokerId(leader)), voters);
-        clock.agreed_ms()
+        clock.agreed_wall_ms()
     }
 
     #[test]
     fn single_wrong_clock_does_not_affect_the_agreed_time() {
-        assert_eq!(agreed(9000, &[(2, 6000), (3, 6000 + 10 * DAY_MS)], 1), 9000, "a peer is ahead");
-        assert_eq!(agreed(9000 + 10 * DAY_MS, &[(2, 6000), (3, 6001)], 1), 9001, "the leader is ahead");
-        assert_eq!(agreed(0, &[(2, 6000), (3, 6001)], 1), 9000, "the leader's clock was reset");
+        assert_eq!(agreed_time_ms(9000, &[(2, 6000), (3, 6000 + 10 * DAY_MS)], 1), 9000, "a peer is ahead");
+        assert_eq!(
+            agreed_time_ms(9000 + 10 * DAY_MS, &[(2, 6000), (3, 6001)], 1),
+            9001,
+            "the leader is ahead"
+        );
+        assert_eq!(agreed_time_ms(0, &[(2, 6000), (3, 6001)], 1), 9000, "the leader's clock was reset");
     }
 
     #[test]
     fn earlier_of_two_clocks_is_used() {
-        assert_eq!(agreed(9000, &[(2, 6000 + DAY_MS)], 1), 9000);
-        assert_eq!(agreed(9000 + DAY_MS, &[(2, 6000)], 1), 9000);
-        assert_eq!(agreed(9000, &[], 1), 9000);
+        assert_eq!(agreed_time_ms(9000, &[(2, 6000 + DAY_MS)], 1), 9000);
+        assert_eq!(agreed_time_ms(9000 + DAY_MS, &[(2, 6000)], 1), 9000);
+        assert_eq!(agreed_time_ms(9000, &[], 1), 9000);
     }
 
     #[test]
     fn follower_adopts_the_time_of_its_leader() {
-        assert_eq!(agreed(9000 + DAY_MS, &[(2, 6000), (3, 6000 + DAY_MS)], 2), 9000);
+        assert_eq!(agreed_time_ms(9000 + DAY_MS, &[(2, 6000), (3, 6000 + DAY_MS)], 2), 9000);
     }
 }

@@ -20,16 +20,16 @@ use thiserror::Error;
 use tokio::time::timeout;
 
 use super::{
-    frame_reader::{FrameReader, StreamError, reject},
+    frame_reader::{FrameReader, StreamError, send_rejection},
     request_stream, subscription,
 };
 use crate::{
     core::ClientId,
     io::{
-        error_chain::with_causes,
+        error_chain::format_error_chain,
         limits::{CLIENT_STREAMS_MAX, HANDSHAKE_TIMEOUT},
         shared_broker_state::{Broker, ConnectedClient},
-        tls::chain_of,
+        tls::certificate_chain_of,
     },
 };
 
@@ -102,7 +102,7 @@ pub(in crate::io) async fn serve(broker: &Rc<Broker>, connection: Connection) {
         broker.spawn(async move {
             let _held = stream_guard;
             if let Err(error) = serve_stream(&task_broker, &connection, client, recv, send).await {
-                tracing::debug!(client = %connection.remote_address(), error = with_causes(&error),
+                tracing::debug!(client = %connection.remote_address(), error = format_error_chain(&error),
                     "a client's stream ended early");
             }
         });
@@ -118,25 +118,26 @@ async fn handshake(
     let (mut send, recv) = connection.accept_bi().await?;
     set_priority(&send, StreamKind::Control);
     let mut frames = FrameReader::new(recv);
-    let kind = frames.kind().await?;
+    let kind = frames.read_stream_kind().await?;
     if kind != StreamKind::Control as u8 {
         return Err(HandshakeError::NotControl(kind));
     }
     // The caller applies the timeout to the whole handshake.
     let frame = frames.next().await?.ok_or(StreamError::Truncated)?;
-    let ours = broker.hello();
-    let hello = match frame.client_hello() {
+    let ours = broker.server_hello();
+    let hello = match frame.into_client_hello() {
         Ok(hello) if hello.cluster != ours.cluster => {
             return Err(HandshakeError::OtherCluster { expected: hello.cluster, own: ours.cluster });
         }
         Ok(hello) if !supports_version(&hello, VERSION) => {
             let rejection = Rejection::Unsupported { what: ProtocolFeature::Version(hello.version_max) };
-            reject(&mut send, RequestId::NONE, rejection).await;
+            send_rejection(&mut send, RequestId::NONE, rejection).await;
             return Err(HandshakeError::Version { min: hello.version_min, max: hello.version_max });
         }
         Ok(hello) => {
-            let connected = check_timeline(&hello, broker)
-                .and_then(|()| broker.register_client(&chain_of(connection), hello.impersonates.as_deref()));
+            let connected = check_timeline(&hello, broker).and_then(|()| {
+                broker.register_client(&certificate_chain_of(connection), hello.impersonates.as_deref())
+            });
             connected.map(|connected| (hello, connected))
         }
         Err(rejection) => Err(rejection),
@@ -152,7 +153,7 @@ async fn handshake(
         }
         Err(rejected) => rejected,
     };
-    reject(&mut send, RequestId::NONE, rejected.clone()).await;
+    send_rejection(&mut send, RequestId::NONE, rejected.clone()).await;
     Err(HandshakeError::Rejected(rejected))
 }
 
@@ -161,7 +162,7 @@ fn supports_version(hello: &ClientHello, version: u16) -> bool {
 }
 
 fn check_timeline(hello: &ClientHello, broker: &Broker) -> Result<(), Rejection> {
-    let found = broker.hello().timeline;
+    let found = broker.server_hello().timeline;
     match hello.timeline {
         Some(expected) if expected != found => Err(Rejection::TimelineMismatch { expected, found }),
         _ => Ok(()),
@@ -180,9 +181,9 @@ fn close_with_error(connection: &Connection, error: &HandshakeError) {
         | HandshakeError::Rejected(_) => CloseCode::Hello,
         HandshakeError::Timeout => CloseCode::TooSlow,
     };
-    tracing::info!(client = %connection.remote_address(), error = with_causes(error),
+    tracing::info!(client = %connection.remote_address(), error = format_error_chain(error),
         "rejected a client connection");
-    close.close(connection, &with_causes(error));
+    close.close(connection, &format_error_chain(error));
 }
 
 async fn serve_stream(
@@ -193,7 +194,7 @@ async fn serve_stream(
     mut send: SendStream,
 ) -> Result<(), StreamError> {
     let mut frames = FrameReader::new(recv);
-    let kind = timeout(HANDSHAKE_TIMEOUT, frames.kind()).await;
+    let kind = timeout(HANDSHAKE_TIMEOUT, frames.read_stream_kind()).await;
     match kind.map_err(|_| StreamError::ReadTimeout(HANDSHAKE_TIMEOUT))?? {
         kind if kind == StreamKind::Requests as u8 => {
             set_priority(&send, StreamKind::Requests);
@@ -205,7 +206,7 @@ async fn serve_stream(
         }
         kind => {
             let rejection = Rejection::Unsupported { what: ProtocolFeature::Stream(kind) };
-            reject(&mut send, RequestId::NONE, rejection).await;
+            send_rejection(&mut send, RequestId::NONE, rejection).await;
             Ok(())
         }
     }

@@ -61,13 +61,13 @@ pub(in crate::io) struct FrameReader {
 }
 
 impl FrameReader {
-    /// Creates a reader for a stream whose first byte is not read yet: see [`FrameReader::kind`].
+    /// Creates a reader for a stream whose first byte is not read yet: see [`FrameReader::read_stream_kind`].
     pub(in crate::io) fn new(recv: RecvStream) -> Self {
         Self { recv, decoder: FrameDecoder::new() }
     }
 
     /// Reads the byte that names the kind of the stream. Call this before reading any frame.
-    pub(in crate::io) async fn kind(&mut self) -> Result<u8, StreamError> {
+    pub(in crate::io) async fn read_stream_kind(&mut self) -> Result<u8, StreamError> {
         let chunk = self.recv.read_chunk(1, true).await?.ok_or(StreamError::Truncated)?;
         chunk.bytes.first().copied().ok_or(StreamError::Truncated)
     }
@@ -100,7 +100,7 @@ impl FrameReader {
 }
 
 /// Writes a rejection as the last frame of a stream, and waits briefly for it to arrive.
-pub(in crate::io) async fn reject(send: &mut SendStream, id: RequestId, rejection: Rejection) {
+pub(in crate::io) async fn send_rejection(send: &mut SendStream, id: RequestId, rejection: Rejection) {
     let frame = frame::encode_response(id, &Response::Rejected(rejection));
     let Ok(frame) = frame else { return };
     let mut chunks: Vec<_> = frame.into_chunks().collect();

@@ -42,7 +42,7 @@ use crate::io::{
 pub(in crate::io) struct InFlightBudget {
     limit_bytes: usize,
     held_bytes: Cell<usize>,
-    released: Notify,
+    bytes_released: Notify,
     /// Histogram of request latencies, if metrics are enabled.
     latencies: Option<Cell<Histogram>>,
 }
@@ -50,14 +50,14 @@ pub(in crate::io) struct InFlightBudget {
 /// The in-flight requests and the unwritten responses of one stream.
 ///
 /// Invariants:
-/// - `held_bytes` is the size of the requests in `pending`, plus the bytes that the responses in `queued` will release;
+/// - `held_bytes` is the size of the requests in `pending`, plus the bytes that the responses in `queued_responses` will release;
 /// - a request ID is in `pending` at most once, from the request to its final response;
-/// - `responses_bytes` is the size of the responses in `queued`, plus those that are being written.
+/// - `responses_bytes` is the size of the responses in `queued_responses`, plus those that are being written.
 pub(in crate::io) struct InFlightRequests {
     budget: Rc<InFlightBudget>,
     requests_max: usize,
     pending: RefCell<HashMap<RequestId, PendingRequest>>,
-    queued: RefCell<QueuedResponses>,
+    queued_responses: RefCell<QueuedResponses>,
     held_bytes: Cell<usize>,
     last_request_bytes: Cell<usize>,
     responses_bytes: Cell<usize>,
@@ -81,13 +81,13 @@ struct QueuedResponses {
     /// The encoded response frames, in order.
     frames: WriteBuffer,
     /// The size of the requests that these responses complete.
-    released_bytes: usize,
+    completed_request_bytes: usize,
 }
 
 impl InFlightBudget {
     pub(in crate::io) fn new(limit_bytes: usize, is_timed: bool) -> Rc<Self> {
         let latencies = is_timed.then(Cell::default);
-        Rc::new(Self { limit_bytes, held_bytes: Cell::new(0), released: Notify::new(), latencies })
+        Rc::new(Self { limit_bytes, held_bytes: Cell::new(0), bytes_released: Notify::new(), latencies })
     }
 
     /// Returns the histogram of request latencies.
@@ -109,7 +109,7 @@ impl InFlightBudget {
 
     fn release(&self, bytes: usize) {
         self.held_bytes.set(self.held_bytes.get() - bytes);
-        self.released.notify_waiters();
+        self.bytes_released.notify_waiters();
     }
 }
 
@@ -125,7 +125,7 @@ impl InFlightRequests {
             budget,
             requests_max,
             pending: RefCell::default(),
-            queued: RefCell::default(),
+            queued_responses: RefCell::default(),
             held_bytes: Cell::new(0),
             last_request_bytes: Cell::new(0),
             responses_bytes: Cell::new(0),
@@ -146,7 +146,7 @@ impl InFlightRequests {
             if !is_within_stream_limits {
                 self.bytes_released.notified().await;
             } else if self.budget.held_bytes.get() >= self.budget.limit_bytes.saturating_add(reserve) {
-                self.budget.released.notified().await;
+                self.budget.bytes_released.notified().await;
             } else {
                 return;
             }
@@ -186,7 +186,7 @@ impl InFlightRequests {
     }
 
     fn enqueue(&self, id: RequestId, response: &Response, released_bytes: usize) {
-        let mut ready = self.queued.borrow_mut();
+        let mut ready = self.queued_responses.borrow_mut();
         let before = ready.frames.len();
         let put = frame::put_response(&mut ready.frames, id, response).or_else(|rejection| {
             tracing::error!(%id, %rejection, "a response exceeds the maximum frame size");
@@ -197,7 +197,7 @@ impl InFlightRequests {
             frame::put_response(&mut ready.frames, id, &Response::Rejected(rejection))
         });
         put.expect("a rejection with two numbers fits in any frame");
-        ready.released_bytes += released_bytes;
+        ready.completed_request_bytes += released_bytes;
         self.responses_bytes.set(self.responses_bytes.get() + ready.frames.len() - before);
         self.response_queued.notify_one();
     }
@@ -207,12 +207,12 @@ impl InFlightRequests {
     /// # Errors
     ///
     /// Returns only with an error, when the client no longer accepts responses.
-    pub(in crate::io) async fn write(
+    pub(in crate::io) async fn write_responses(
         &self,
         send: &mut SendStream,
     ) -> Result<std::convert::Infallible, StreamError> {
         loop {
-            let (bytes, mut chunks, released_bytes) = self.queued.borrow_mut().take();
+            let (bytes, mut chunks, released_bytes) = self.queued_responses.borrow_mut().take();
             if chunks.is_empty() {
                 self.response_queued.notified().await;
                 continue;
@@ -238,14 +238,14 @@ impl InFlightRequests {
     }
 
     /// Waits until the final responses to all requests are written.
-    pub(in crate::io) async fn drained(&self) {
+    pub(in crate::io) async fn wait_until_drained(&self) {
         while self.held_bytes.get() > 0 {
             self.bytes_released.notified().await;
         }
     }
 
     /// Returns whether all queued responses are written.
-    pub(in crate::io) fn is_written(&self) -> bool {
+    pub(in crate::io) fn all_responses_written(&self) -> bool {
         self.pending.borrow().values().map(|request| request.bytes).sum::<usize>() == self.held_bytes.get()
     }
 
@@ -259,7 +259,7 @@ impl InFlightRequests {
 impl QueuedResponses {
     /// Takes all queued frames with their size, and the size of the requests that they complete.
     fn take(&mut self) -> (usize, Vec<Bytes>, usize) {
-        (self.frames.len(), self.frames.take(), mem::take(&mut self.released_bytes))
+        (self.frames.len(), self.frames.take_chunks(), mem::take(&mut self.completed_request_bytes))
     }
 }
 

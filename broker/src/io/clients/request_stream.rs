@@ -57,8 +57,8 @@ async fn run_stream(
         StreamKind::Requests | StreamKind::Subscription => STREAM_IN_FLIGHT_REQUESTS_MAX,
     };
     let in_flight = InFlightRequests::new(broker.budget(kind), requests_max, broker.wakeup());
-    let registration = broker.register(ResponseSink::Requests(kind, Rc::clone(&in_flight)));
-    let mut writer = pin!(in_flight.write(send));
+    let registration = broker.register_stream(ResponseSink::Requests(kind, Rc::clone(&in_flight)));
+    let mut writer = pin!(in_flight.write_responses(send));
     let read = async {
         let reader =
             RequestReader { broker, in_flight: &in_flight, stream: registration.stream(), client, kind };
@@ -81,7 +81,7 @@ async fn run_stream(
     tokio::select! {
         biased;
         ended = &mut writer => match ended? {},
-        drained = timeout(LAST_RESPONSES_TIMEOUT, in_flight.drained()) => {
+        drained = timeout(LAST_RESPONSES_TIMEOUT, in_flight.wait_until_drained()) => {
             drained.map_err(|_| StreamError::ReadTimeout(LAST_RESPONSES_TIMEOUT))?;
         }
     }
@@ -106,7 +106,7 @@ impl RequestReader<'_> {
             let Some(frame) = frames.next().await? else { return Ok(()) };
             let meter = CostMeter::start();
             self.handle_frame(frame)?;
-            work_units += meter.units();
+            work_units += meter.units_used();
             if work_units >= WORK_UNITS_BETWEEN_YIELDS {
                 work_units = 0;
                 tokio::task::yield_now().await;
@@ -119,7 +119,7 @@ impl RequestReader<'_> {
         if !self.in_flight.register(id, bytes) {
             return Err(StreamError::IdInUse(id));
         }
-        let allowed = self.charge(&frame).and_then(|()| match frame.request() {
+        let allowed = self.charge_quota(&frame).and_then(|()| match frame.into_request() {
             Ok((_, context, request)) => self.check_stream_kind(&request).map(|()| (context, request)),
             Err((_, rejection)) => Err(rejection),
         });
@@ -141,10 +141,10 @@ impl RequestReader<'_> {
     }
 
     /// Charges a request against the client's quota, and rejects it if the quota is exceeded. Keep-alives are exempt.
-    fn charge(&self, frame: &RawFrame) -> Result<(), Rejection> {
+    fn charge_quota(&self, frame: &RawFrame) -> Result<(), Rejection> {
         match frame.kind == KeepAliveRequest::OPCODE {
             true => Ok(()),
-            false => self.broker.charge(self.client, frame.body.len() + frame.payload.len()),
+            false => self.broker.charge_quota(self.client, frame.body.len() + frame.payload.len()),
         }
     }
 

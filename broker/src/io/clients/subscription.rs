@@ -11,7 +11,7 @@ use quinn::{Connection, SendStream};
 use sequor_protocol::{ProtocolFeature, Rejection, Request, RequestId, Response, StreamKind, frame};
 use tokio::{sync::mpsc, time::timeout};
 
-use super::frame_reader::{FrameReader, StreamError, reject};
+use super::frame_reader::{FrameReader, StreamError, send_rejection};
 use crate::{
     core::{ClientId, DELIVERIES_AHEAD_MAX, RequestOrigin},
     io::{
@@ -29,7 +29,7 @@ const COPY_DELAY: Duration = Duration::from_millis(500);
 /// An encoded message that QUIC has not accepted completely.
 struct PendingFrame {
     chunks: Vec<Bytes>,
-    is_copied: bool,
+    is_copied_from_log: bool,
 }
 
 impl PendingFrame {
@@ -39,12 +39,12 @@ impl PendingFrame {
             Response::Rejected(rejection) => return Err(rejection),
             response => frame::encode_response(id, &response)?,
         };
-        Ok(Self { chunks: frame::coalesce(std::iter::once(frame)), is_copied: false })
+        Ok(Self { chunks: frame::coalesce(std::iter::once(frame)), is_copied_from_log: false })
     }
 
     fn copy_from_log(&mut self) {
-        if !self.is_copied {
-            *self = Self { chunks: vec![self.chunks.concat().into()], is_copied: true };
+        if !self.is_copied_from_log {
+            *self = Self { chunks: vec![self.chunks.concat().into()], is_copied_from_log: true };
         }
     }
 }
@@ -66,13 +66,13 @@ pub(in crate::io) async fn serve(
         }
     };
     let id = frame.id;
-    let rejection = match frame.request() {
+    let rejection = match frame.into_request() {
         Ok((_, context, request @ (Request::Subscribe(_) | Request::Watch(_)))) => {
             let (sender, mut responses) = mpsc::channel(QUEUE_CAPACITY);
-            let registration = broker.register(ResponseSink::Subscription(sender));
+            let registration = broker.register_stream(ResponseSink::Subscription(sender));
             let caller = RequestOrigin { stream: registration.stream(), id, client };
             broker.handle_request(caller, &context, request);
-            forward(broker, connection, caller, &mut responses, &mut send).await?
+            forward_deliveries(broker, connection, caller, &mut responses, &mut send).await?
         }
         Ok(_) => {
             Some(Rejection::Unsupported { what: ProtocolFeature::Stream(StreamKind::Subscription as u8) })
@@ -80,14 +80,14 @@ pub(in crate::io) async fn serve(
         Err((_, rejection)) => Some(rejection),
     };
     if let Some(rejection) = rejection {
-        reject(&mut send, id, rejection).await;
+        send_rejection(&mut send, id, rejection).await;
     }
     Ok(())
 }
 
 /// Writes the core's messages to the stream. Returns the rejection that must still be sent to the client, or `None` if
 /// the client has disconnected.
-async fn forward(
+async fn forward_deliveries(
     broker: &Rc<Broker>,
     connection: &Connection,
     caller: RequestOrigin,

@@ -13,7 +13,7 @@ use super::histogram::Histogram;
 #[derive(Debug, Default)]
 pub(in crate::io) struct CommitLatency {
     /// The index of the sampled entry, and when this broker proposed it.
-    sample: Option<(u64, Instant)>,
+    sampled_proposal: Option<(u64, Instant)>,
     pub(in crate::io) histogram: Histogram,
 }
 
@@ -21,14 +21,14 @@ impl CommitLatency {
     /// Updates the measurement from the status after an event-loop iteration.
     pub(in crate::io) fn observe(&mut self, status: &BrokerStatus) {
         if status.role != RaftRole::Leader {
-            self.sample = None;
+            self.sampled_proposal = None;
             return;
         }
-        if let Some((_, since)) = self.sample.take_if(|(index, _)| *index <= status.commit) {
+        if let Some((_, since)) = self.sampled_proposal.take_if(|(index, _)| *index <= status.commit) {
             self.histogram.record(since.elapsed());
         }
-        if self.sample.is_none() && status.last_index > status.commit {
-            self.sample = Some((status.last_index, Instant::now()));
+        if self.sampled_proposal.is_none() && status.last_index > status.commit {
+            self.sampled_proposal = Some((status.last_index, Instant::now()));
         }
     }
 }

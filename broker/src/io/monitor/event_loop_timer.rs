@@ -22,27 +22,27 @@ pub(in crate::io) struct LoopTimer(Mutex<LoopTimerState>);
 #[derive(Debug)]
 struct LoopTimerState {
     /// The current activity, and when it started.
-    current: Option<(&'static str, Instant)>,
+    current_activity: Option<(&'static str, Instant)>,
     /// The time spent on each activity since the last iteration ended.
-    durations: Vec<(&'static str, Duration)>,
+    activity_durations: Vec<(&'static str, Duration)>,
     /// CPU time of the thread when the last iteration ended.
-    cpu_time: Duration,
+    last_cpu_time: Duration,
     histogram: Histogram,
     last_logged: Option<Instant>,
     /// Number of slow iterations whose warning was suppressed.
-    suppressed: u64,
+    suppressed_warnings: u64,
 }
 
 impl LoopTimerState {
     fn switch_to(&mut self, activity: Option<&'static str>) {
         let now = Instant::now();
         if let Some((activity, since)) =
-            mem::replace(&mut self.current, activity.map(|activity| (activity, now)))
+            mem::replace(&mut self.current_activity, activity.map(|activity| (activity, now)))
         {
             let took = now - since;
-            match self.durations.iter_mut().find(|(durations, _)| *durations == activity) {
+            match self.activity_durations.iter_mut().find(|(durations, _)| *durations == activity) {
                 Some((_, sum)) => *sum += took,
-                None => self.durations.push((activity, took)),
+                None => self.activity_durations.push((activity, took)),
             }
         }
     }
@@ -50,8 +50,8 @@ impl LoopTimerState {
 
 impl OperationStartCallback for LoopTimer {
     fn on_operation_start(&self, activity: &'static str) {
-        let mut state = self.state();
-        if state.current.is_none_or(|(now, _)| now != activity) {
+        let mut state = self.lock_state();
+        if state.current_activity.is_none_or(|(now, _)| now != activity) {
             state.switch_to(Some(activity));
         }
     }
@@ -59,43 +59,43 @@ impl OperationStartCallback for LoopTimer {
 
 impl LoopTimer {
     pub(in crate::io) fn new() -> Self {
-        let (now, durations, histogram, last_logged, suppressed) = Default::default();
+        let (now, activity_durations, histogram, last_logged, suppressed_warnings) = Default::default();
         Self(Mutex::new(LoopTimerState {
-            current: now,
-            durations,
-            cpu_time: thread_cpu_time(),
+            current_activity: now,
+            activity_durations,
+            last_cpu_time: thread_cpu_time(),
             histogram,
             last_logged,
-            suppressed,
+            suppressed_warnings,
         }))
     }
 
     /// Locks the state. Only the broker's thread does so, so this never blocks.
-    fn state(&self) -> MutexGuard<'_, LoopTimerState> {
+    fn lock_state(&self) -> MutexGuard<'_, LoopTimerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stops the timer until the next activity, so that idle time and other tasks are not counted.
     pub(in crate::io) fn pause(&self) {
-        self.state().switch_to(None);
+        self.lock_state().switch_to(None);
     }
 
     /// Ends an iteration. Logs a rate-limited warning if it took longer than the heartbeat interval.
     pub(in crate::io) fn end_iteration(&self, heartbeat: Duration) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.switch_to(None);
-        let took: Duration = state.durations.iter().map(|(_, took)| *took).sum();
-        let slowest = state.durations.drain(..).max_by_key(|(_, took)| *took);
+        let took: Duration = state.activity_durations.iter().map(|(_, took)| *took).sum();
+        let slowest = state.activity_durations.drain(..).max_by_key(|(_, took)| *took);
         state.histogram.record(took);
         let cpu_time = thread_cpu_time();
-        let before = mem::replace(&mut state.cpu_time, cpu_time);
+        let before = mem::replace(&mut state.last_cpu_time, cpu_time);
         let Some((slowest, slowest_time)) = slowest.filter(|_| took > heartbeat) else { return };
         if state.last_logged.is_some_and(|last_logged| last_logged.elapsed() < SLOW_ITERATION_LOG_INTERVAL) {
-            state.suppressed += 1;
+            state.suppressed_warnings += 1;
             return;
         }
         state.last_logged = Some(Instant::now());
-        let suppressed = mem::take(&mut state.suppressed);
+        let suppressed = mem::take(&mut state.suppressed_warnings);
         let (ms, cpu_ms) = (took.as_millis(), cpu_time.saturating_sub(before).min(took).as_millis());
         if cpu_ms < ms / 2 {
             tracing::warn!(
@@ -119,7 +119,7 @@ impl LoopTimer {
 
     /// Returns the histogram of iteration durations.
     pub(in crate::io) fn histogram(&self) -> Histogram {
-        self.state().histogram
+        self.lock_state().histogram
     }
 }
 
@@ -140,13 +140,14 @@ mod tests {
             timer.on_operation_start(activity);
         }
         timer.pause();
-        let durations: Vec<_> = timer.state().durations.iter().map(|(activity, _)| *activity).collect();
+        let durations: Vec<_> =
+            timer.lock_state().activity_durations.iter().map(|(activity, _)| *activity).collect();
         assert_eq!(durations, ["a", "b"]);
         timer.end_iteration(Duration::ZERO);
         timer.end_iteration(Duration::ZERO);
         assert_eq!(timer.histogram().count, 2);
-        let state = timer.state();
-        assert!(state.last_logged.is_some() && state.durations.is_empty());
-        assert_eq!(state.suppressed, 0, "the second iteration did nothing");
+        let state = timer.lock_state();
+        assert!(state.last_logged.is_some() && state.activity_durations.is_empty());
+        assert_eq!(state.suppressed_warnings, 0, "the second iteration did nothing");
     }
 }

@@ -40,7 +40,7 @@ impl HttpResponse {
     }
 
     /// Returns a 200 response with metrics, as rendered by
-    /// [`MetricsBuilder::text`](super::metrics::MetricsBuilder::text).
+    /// [`MetricsBuilder::into_text`](super::metrics::MetricsBuilder::into_text).
     #[must_use]
     pub fn metrics(body: String) -> Self {
         Self { status: StatusCode::OK, content_type: CONTENT_TYPE, body }

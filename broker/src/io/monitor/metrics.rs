@@ -39,37 +39,41 @@ const TOPICS_MAX: usize = 1000;
 pub(super) fn render(monitor_state: &MonitorState) -> String {
     let mut families = MetricsBuilder::default();
     let version = [("version", env!("CARGO_PKG_VERSION").to_owned())];
-    families.gauge("sequor_build_info", "The version of the broker. The value is always 1.", [(version, 1)]);
+    families.add_gauge(
+        "sequor_build_info",
+        "The version of the broker. The value is always 1.",
+        [(version, 1)],
+    );
     let ready = u64::from(monitor_state.readiness().is_ok());
-    families.simple_gauge(
+    families.add_unlabeled_gauge(
         "sequor_ready",
         "Whether this broker can take part in writes; the same as /readyz.",
         ready,
     );
     if let Some(disk_space) = *monitor_state.disk_space.borrow() {
-        families.simple_gauge(
+        families.add_unlabeled_gauge(
             "sequor_disk_free_bytes",
             "Free space available to the broker on the file system that holds the log.",
             disk_space.free,
         );
-        families.simple_gauge(
+        families.add_unlabeled_gauge(
             "sequor_disk_size_bytes",
             "Size of the file system that holds the log.",
             disk_space.size,
         );
     }
     if let Some(snapshot) = monitor_state.snapshot() {
-        families.raft(&snapshot);
-        families.state(&snapshot);
-        families.groups(&snapshot);
-        families.topics(&snapshot);
-        families.extensions(&snapshot);
-        families.activity(&snapshot);
-        families.network(&snapshot);
-        families.relay(&monitor_state.relay);
+        families.add_raft_metrics(&snapshot);
+        families.add_state_metrics(&snapshot);
+        families.add_group_metrics(&snapshot);
+        families.add_topic_metrics(&snapshot);
+        families.add_extension_metrics(&snapshot);
+        families.add_activity_metrics(&snapshot);
+        families.add_network_metrics(&snapshot);
+        families.add_relay_metrics(&monitor_state.relay);
     }
-    families.process(monitor_state);
-    families.text()
+    families.add_process_metrics(monitor_state);
+    families.into_text()
 }
 
 /// A builder for metrics in the Prometheus text format. Each metric has a name, a help text, and its samples:
@@ -135,78 +139,78 @@ impl Collector for MetricsBuilder {
 impl MetricsBuilder {
     /// Encodes all metrics in the Prometheus text format 0.0.4.
     #[must_use]
-    pub fn text(self) -> String {
+    pub fn into_text(self) -> String {
         let (mut registry, mut text) = (Registry::default(), String::new());
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
         text
     }
 
-    fn raft(&mut self, snapshot: &StatusSnapshot) {
+    fn add_raft_metrics(&mut self, snapshot: &StatusSnapshot) {
         let status = &snapshot.status;
         let labels = [("cluster", snapshot.cluster.to_string()), ("broker", status.id.to_string())];
-        self.gauge(
+        self.add_gauge(
             "sequor_broker_info",
             "The cluster and the id of this broker. The value is always 1.",
             [(labels, 1)],
         );
         let is_leader = u64::from(status.role == RaftRole::Leader);
-        self.simple_gauge(
+        self.add_unlabeled_gauge(
             "sequor_has_leader",
             "Whether this broker knows a leader.",
             status.leader.is_some().into(),
         );
-        self.simple_gauge("sequor_is_leader", "Whether this broker is the leader.", is_leader);
-        self.simple_gauge("sequor_term", "The current Raft term.", status.term);
-        self.simple_gauge(
+        self.add_unlabeled_gauge("sequor_is_leader", "Whether this broker is the leader.", is_leader);
+        self.add_unlabeled_gauge("sequor_term", "The current Raft term.", status.term);
+        self.add_unlabeled_gauge(
             "sequor_log_last_index",
             "The index of the last entry in this broker's log.",
             status.last_index,
         );
-        self.simple_gauge(
+        self.add_unlabeled_gauge(
             "sequor_log_commit_index",
             "The highest index that this broker knows to be committed.",
             status.commit,
         );
-        self.simple_gauge(
+        self.add_unlabeled_gauge(
             "sequor_log_applied_index",
             "The index of the last entry that this broker has applied.",
             status.applied,
         );
-        self.simple_gauge(
+        self.add_unlabeled_gauge(
             "sequor_log_first_offset",
             "The first offset that clients can read.",
             snapshot.first_offset.0,
         );
-        self.simple_gauge(
+        self.add_unlabeled_gauge(
             "sequor_log_end_offset",
             "The offset that the next committed record will get.",
             status.end.0,
         );
         let can_grow = u64::from(!matches!(snapshot.readiness, BrokerReadiness::Full(_)));
-        self.simple_gauge(
+        self.add_unlabeled_gauge(
             "sequor_log_can_grow",
             "Whether the broker has the disk space, file descriptors and memory for the next log segment.",
             can_grow,
         );
     }
 
-    fn state(&mut self, snapshot: &StatusSnapshot) {
-        self.simple_gauge(
+    fn add_state_metrics(&mut self, snapshot: &StatusSnapshot) {
+        self.add_unlabeled_gauge(
             "sequor_clock_offset_seconds",
             "Absolute offset of the local clock from the time that the brokers agree on.",
             snapshot.clock.ahead_ms.unsigned_abs() / 1000,
         );
         let pinned = LogPinHolder::LABELS.map(|label| {
-            let pins = snapshot.retention.pins.iter().filter(|pin| pin.holder.label() == label);
+            let pins = snapshot.retention.pins.iter().filter(|pin| pin.holder.metric_label() == label);
             ([("holder", label.to_owned())], pins.map(|pin| pin.bytes).max().unwrap_or(0))
         });
-        self.gauge(
+        self.add_gauge(
             "sequor_log_pinned_bytes",
             "Size of the log segments that each kind of holder keeps.",
             pinned,
         );
-        let mut usage = snapshot.state.0.usage();
+        let mut usage = snapshot.state_and_log_time.0.resource_usage();
         usage.push(snapshot.checkpoint_usage.clone());
         let all = |value: fn(&ResourceUsage) -> u64| {
             let label = |usage: &ResourceUsage| {
@@ -228,8 +232,8 @@ impl MetricsBuilder {
             usage.iter().map(label).collect::<Vec<_>>()
         };
         let help = "Current usage of each limited resource in the state machine.";
-        self.gauge("sequor_state_used", help, all(|usage| usage.count));
-        self.gauge(
+        self.add_gauge("sequor_state_used", help, all(|usage| usage.count));
+        self.add_gauge(
             "sequor_state_max",
             "The limit of each resource in the state machine.",
             all(|usage| usage.limit),
@@ -237,37 +241,41 @@ impl MetricsBuilder {
     }
 
     /// Adds the metrics of the largest topics. Only the leader reports them, like those of consumer groups.
-    fn topics(&mut self, snapshot: &StatusSnapshot) {
+    fn add_topic_metrics(&mut self, snapshot: &StatusSnapshot) {
         if snapshot.status.role != RaftRole::Leader {
             return;
         }
-        let mut topics: Vec<_> = snapshot.state.0.topics().iter_from("").collect();
-        topics.sort_by_key(|(_, topic)| Reverse(topic.bytes()));
+        let mut topics: Vec<_> = snapshot.state_and_log_time.0.topics().iter_from("").collect();
+        topics.sort_by_key(|(_, topic)| Reverse(topic.stored_bytes()));
         topics.truncate(TOPICS_MAX);
         let mut add_gauge = |name, help, value: fn(&Topic) -> u64| {
-            self.gauge(
+            self.add_gauge(
                 name,
                 help,
                 topics.iter().map(|(name, topic)| ([("topic", name.to_string())], value(topic))),
             );
         };
         add_gauge("sequor_topic_first_offset", "Topic offset of the first readable record.", |topic| {
-            topic.first().0
+            topic.first_offset().0
         });
         add_gauge("sequor_topic_end_offset", "Topic offset that the next record will get.", |topic| {
-            topic.end().0
+            topic.end_offset().0
         });
-        add_gauge("sequor_topic_size_bytes", "Stored size of the topic's readable batches.", Topic::bytes);
+        add_gauge(
+            "sequor_topic_size_bytes",
+            "Stored size of the topic's readable batches.",
+            Topic::stored_bytes,
+        );
     }
 
     /// Adds the consumer group metrics. Only the leader reports them, because a broker that is cut off from the cluster
     /// would report stale values.
-    fn groups(&mut self, snapshot: &StatusSnapshot) {
+    fn add_group_metrics(&mut self, snapshot: &StatusSnapshot) {
         if snapshot.status.role != RaftRole::Leader {
             return;
         }
-        let (state, log_time_ms) = &snapshot.state;
-        let lags: Vec<_> = state.lags(&kinds::GROUP_OFFSET.all(), *log_time_ms).collect();
+        let (state, log_time_ms) = &snapshot.state_and_log_time;
+        let lags: Vec<_> = state.group_lags(&kinds::GROUP_OFFSET.all(), *log_time_ms).collect();
         let mut add_gauge = |name, help, value: fn(&GroupLag) -> u64| {
             let labelled = |lag: &GroupLag| {
                 let partition = lag.group.filter.partition.map(|partition| partition.number.to_string());
@@ -279,7 +287,7 @@ impl MetricsBuilder {
                     value(lag),
                 )
             };
-            self.gauge(name, help, lags.iter().map(labelled));
+            self.add_gauge(name, help, lags.iter().map(labelled));
         };
         add_gauge("sequor_group_lag_records", "Records that the group still has to process.", |lag| {
             lag.records
@@ -303,19 +311,19 @@ impl MetricsBuilder {
         add_gauge(
             "sequor_group_trimmed",
             "Whether the log is trimmed past the group's committed offset.",
-            |lag| lag.may_have_missed().into(),
+            |lag| lag.may_have_missed_records().into(),
         );
     }
 
     /// Adds the metrics that extensions have stored. Only the leader reports them.
-    fn extensions(&mut self, snapshot: &StatusSnapshot) {
+    fn add_extension_metrics(&mut self, snapshot: &StatusSnapshot) {
         /// Maximum number of heartbeats, and of gauges, that are exported.
         const SERIES_MAX: usize = 10_000;
 
         if snapshot.status.role != RaftRole::Leader {
             return;
         }
-        let state = &snapshot.state.0;
+        let state = &snapshot.state_and_log_time.0;
         let labels = |object: &str| {
             let (extension, name) = Namespace::parse_lock_name(object)?;
             Some([("extension", extension.to_owned()), ("name", name.to_owned())])
@@ -326,7 +334,7 @@ impl MetricsBuilder {
             let (object, []) = kinds::HEARTBEAT.parse(&key)? else { return None };
             Some((labels(object)?, heartbeat.age_s(snapshot.clock.now_ms)))
         });
-        self.gauge(
+        self.add_gauge(
             "sequor_extension_heartbeat_age_seconds",
             "Time since the object last made progress.",
             ages,
@@ -337,96 +345,112 @@ impl MetricsBuilder {
             let [extension, name] = labels(object)?;
             Some(([extension, name, ("gauge", str::from_utf8(gauge).ok()?.to_owned())], value))
         });
-        self.gauge("sequor_extension_value", "The value of a gauge at the object's last heartbeat.", values);
+        self.add_gauge(
+            "sequor_extension_value",
+            "The value of a gauge at the object's last heartbeat.",
+            values,
+        );
     }
 
-    fn activity(&mut self, snapshot: &StatusSnapshot) {
+    fn add_activity_metrics(&mut self, snapshot: &StatusSnapshot) {
         let counters = &snapshot.status.counters;
         let panics = snapshot.panics.iter().map(|panics| panics.count).sum();
-        self.counter(
+        self.add_counter(
             "sequor_operation_panics_total",
             "Panics in operations that this broker has caught.",
             panics,
         );
         let is_failing = snapshot.is_checkpoint_failing.into();
-        self.simple_gauge(
+        self.add_unlabeled_gauge(
             "sequor_checkpoint_failing",
             "Whether the last checkpoint of this broker has failed.",
             is_failing,
         );
-        self.counter("sequor_elections_won_total", "Elections that this broker won.", counters.elections_won);
-        self.counter(
+        self.add_counter(
+            "sequor_elections_won_total",
+            "Elections that this broker won.",
+            counters.elections_won,
+        );
+        self.add_counter(
             "sequor_log_entries_proposed_total",
             "Entries that this broker proposed as the leader.",
             counters.proposals,
         );
-        self.counter(
+        self.add_counter(
             "sequor_batches_appended_total",
             "Record batches that this broker appended as the leader.",
             counters.batches,
         );
-        self.counter(
+        self.add_counter(
             "sequor_records_appended_total",
             "Records that this broker appended as the leader.",
             counters.records,
         );
-        self.counter(
+        self.add_counter(
             "sequor_batches_duplicate_total",
             "Retried batches that were recognized as duplicates.",
             counters.duplicates,
         );
-        self.counter("sequor_log_syncs_total", "Number of fsyncs of the log.", counters.log_syncs);
-        self.counter("sequor_vote_syncs_total", "Number of fsyncs of the vote file.", counters.vote_syncs);
-        self.counter("sequor_log_blocks_written_total", "Blocks written to the log.", counters.blocks);
-        self.counter(
+        self.add_counter("sequor_log_syncs_total", "Number of fsyncs of the log.", counters.log_syncs);
+        self.add_counter(
+            "sequor_vote_syncs_total",
+            "Number of fsyncs of the vote file.",
+            counters.vote_syncs,
+        );
+        self.add_counter("sequor_log_blocks_written_total", "Blocks written to the log.", counters.blocks);
+        self.add_counter(
             "sequor_log_written_bytes_total",
             "Bytes written to the log, with padding.",
             counters.block_bytes,
         );
-        self.counter(
+        self.add_counter(
             "sequor_log_removed_bytes_total",
             "Bytes of segment files deleted from the start of the log.",
             counters.removed_bytes,
         );
         let help = "Time to write and fsync the log or the vote.";
-        self.histogram("sequor_disk_sync_duration_seconds", help, [(None, &snapshot.fsync_latency)]);
+        self.add_histogram("sequor_disk_sync_duration_seconds", help, [(None, &snapshot.fsync_latency)]);
         let help =
             "Duration of one event-loop iteration of the broker's thread, which also sends the heartbeats.";
-        self.histogram("sequor_loop_duration_seconds", help, [(None, &snapshot.iteration_durations)]);
+        self.add_histogram("sequor_loop_duration_seconds", help, [(None, &snapshot.iteration_durations)]);
         let [control, requests] = &snapshot.request_latencies;
-        self.histogram(
+        self.add_histogram(
             "sequor_request_duration_seconds",
             "Time from a client's request to its response. The stream `control` carries the small and urgent requests.",
             [(Some(("stream", "control")), control), (Some(("stream", "requests")), requests)],
         );
     }
 
-    fn relay(&mut self, relay: &RelayMetrics) {
+    fn add_relay_metrics(&mut self, relay: &RelayMetrics) {
         let help = "Whether this broker listens on TCP, for clients that cannot use UDP.";
-        self.simple_gauge("sequor_relay_tcp_listening", help, relay.is_listening_on_tcp.load(Relaxed).into());
+        self.add_unlabeled_gauge(
+            "sequor_relay_tcp_listening",
+            help,
+            relay.is_listening_on_tcp.load(Relaxed).into(),
+        );
         let help = "Client connections that this broker relays to a member.";
-        self.simple_gauge("sequor_relay_tunnels", help, relay.tunnels.load(Relaxed));
+        self.add_unlabeled_gauge("sequor_relay_tunnels", help, relay.open_tunnels.load(Relaxed));
         let help = "Bytes that this broker has relayed, in both directions.";
-        self.counter("sequor_relay_bytes_total", help, relay.bytes.load(Relaxed));
+        self.add_counter("sequor_relay_bytes_total", help, relay.forwarded_bytes.load(Relaxed));
         let help = "Connections to the relay that got no tunnel.";
-        self.counter("sequor_relay_rejected_total", help, relay.rejections.load(Relaxed));
+        self.add_counter("sequor_relay_rejected_total", help, relay.rejections.load(Relaxed));
     }
 
-    fn network(&mut self, snapshot: &StatusSnapshot) {
-        self.simple_gauge(
+    fn add_network_metrics(&mut self, snapshot: &StatusSnapshot) {
+        self.add_unlabeled_gauge(
             "sequor_clients_connected",
             "Number of connected clients.",
             snapshot.connections.clients,
         );
-        self.simple_gauge(
+        self.add_unlabeled_gauge(
             "sequor_clients_max",
             "Maximum number of connected clients.",
             snapshot.connections.clients_max,
         );
-        self.simple_gauge(
+        self.add_unlabeled_gauge(
             "sequor_subscriptions",
             "Number of tails and watches that this broker serves.",
-            snapshot.readers,
+            snapshot.reader_count,
         );
         let rejections = snapshot.rejection_totals.map(|(by, times)| {
             let by = match by {
@@ -438,29 +462,35 @@ impl MetricsBuilder {
         });
         let help = "Client connection attempts that this broker has rejected.";
         self.add_family("sequor_clients_rejected_total", help, MetricType::Counter, rejections);
-        let rejected = snapshot.peers.iter().map(|(peer, _)| {
+        let rejected = snapshot.peer_link_states.iter().map(|(peer, _)| {
             let is_rejected =
                 snapshot.connections.peers_rejected.iter().any(|rejected| rejected.peer == *peer);
             ([("peer", peer.to_string())], u64::from(is_rejected))
         });
         let help = "Whether this broker rejects the peer's certificate or data directory.";
-        self.gauge("sequor_peer_rejected", help, rejected);
-        let peers =
-            snapshot.peers.iter().map(|(peer, is_up)| ([("peer", peer.to_string())], u64::from(*is_up)));
-        self.gauge("sequor_peer_connected", "Whether this broker has a connection to the peer.", peers);
+        self.add_gauge("sequor_peer_rejected", help, rejected);
+        let peers = snapshot
+            .peer_link_states
+            .iter()
+            .map(|(peer, is_up)| ([("peer", peer.to_string())], u64::from(*is_up)));
+        self.add_gauge("sequor_peer_connected", "Whether this broker has a connection to the peer.", peers);
         let counters = &snapshot.status.counters;
-        self.counter(
+        self.add_counter(
             "sequor_network_sent_bytes_total",
             "Bytes sent to clients and peers by UDP.",
             counters.bytes_sent,
         );
-        self.counter(
+        self.add_counter(
             "sequor_network_received_bytes_total",
             "Bytes received by UDP.",
             counters.bytes_received,
         );
-        self.counter("sequor_network_sent_datagrams_total", "UDP datagrams sent.", counters.datagrams_sent);
-        self.counter(
+        self.add_counter(
+            "sequor_network_sent_datagrams_total",
+            "UDP datagrams sent.",
+            counters.datagrams_sent,
+        );
+        self.add_counter(
             "sequor_network_received_datagrams_total",
             "UDP datagrams received.",
             counters.datagrams_received,
@@ -481,11 +511,11 @@ impl MetricsBuilder {
         let certificates = certificates.chain(clients);
         let help =
             "When a certificate of this broker or of a connected client expires, in seconds since 1970.";
-        self.gauge("sequor_certificate_expiry_timestamp_seconds", help, certificates);
+        self.add_gauge("sequor_certificate_expiry_timestamp_seconds", help, certificates);
     }
 
     /// Adds the standard Prometheus process metrics.
-    fn process(&mut self, monitor_state: &MonitorState) {
+    fn add_process_metrics(&mut self, monitor_state: &MonitorState) {
         let start_time =
             monitor_state.start_time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         self.add_family(
@@ -504,31 +534,31 @@ impl MetricsBuilder {
         );
         if let Ok(pages) = procfs::process::Process::myself().and_then(|process| process.statm()) {
             let bytes = pages.resident * page_size() as u64;
-            self.simple_gauge(
+            self.add_unlabeled_gauge(
                 "process_resident_memory_bytes",
                 "Resident memory of the process, including the mapped parts of the log.",
                 bytes,
             );
         }
         if let Ok(files) = fs::read_dir("/proc/self/fd") {
-            self.simple_gauge(
+            self.add_unlabeled_gauge(
                 "process_open_fds",
                 "Number of open file descriptors. Each segment uses one.",
                 files.count() as u64,
             );
         }
         if let Some(limit) = getrlimit(Resource::Nofile).current {
-            self.simple_gauge("process_max_fds", "Maximum number of open file descriptors.", limit);
+            self.add_unlabeled_gauge("process_max_fds", "Maximum number of open file descriptors.", limit);
         }
     }
 
     /// Adds a gauge without labels.
-    fn simple_gauge(&mut self, name: &'static str, help: &'static str, value: u64) {
-        self.gauge(name, help, [([], value)]);
+    fn add_unlabeled_gauge(&mut self, name: &'static str, help: &'static str, value: u64) {
+        self.add_gauge(name, help, [([], value)]);
     }
 
     /// Adds a gauge with one sample for each set of labels. Adds nothing if there are no samples.
-    pub fn gauge<const N: usize>(
+    pub fn add_gauge<const N: usize>(
         &mut self,
         name: &'static str,
         help: &'static str,
@@ -539,12 +569,12 @@ impl MetricsBuilder {
     }
 
     /// Adds a counter without labels.
-    fn counter(&mut self, name: &'static str, help: &'static str, value: u64) {
+    fn add_counter(&mut self, name: &'static str, help: &'static str, value: u64) {
         self.add_family(name, help, MetricType::Counter, [(vec![], MetricValue::Integer(value))]);
     }
 
     /// Adds a histogram with one series for each label.
-    fn histogram<const N: usize>(
+    fn add_histogram<const N: usize>(
         &mut self,
         name: &'static str,
         help: &'static str,
@@ -583,16 +613,16 @@ mod tests {
     #[test]
     fn output_is_in_the_prometheus_text_format() {
         let mut families = MetricsBuilder::default();
-        families.gauge("empty", "Nothing has it.", [([], 0); 0]);
-        families.gauge(
+        families.add_gauge("empty", "Nothing has it.", [([], 0); 0]);
+        families.add_gauge(
             "odd",
             "A name of a user.",
             [([("of", "a\\b\"c\nd".to_owned()), ("n", "1".to_owned())], 7)],
         );
         let mut histogram = Histogram::default();
         histogram.record(Duration::from_millis(1500));
-        families.histogram("took_seconds", "A time.", [(Some(("of", "x")), &histogram)]);
-        let text = families.text();
+        families.add_histogram("took_seconds", "A time.", [(Some(("of", "x")), &histogram)]);
+        let text = families.into_text();
         let odd = "# HELP odd A name of a user.\n# TYPE odd gauge\nodd{of=\"a\\\\b\\\"c\\nd\",n=\"1\"} 7\n";
         let (start, took) = text.split_at(odd.len());
         assert_eq!(start, odd);

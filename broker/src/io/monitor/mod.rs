@@ -59,7 +59,7 @@ pub(super) struct MonitorHandle {
     last_published: Option<Instant>,
     lag: ApplyLag,
     /// Stops the monitor thread when it is dropped. `None` only while the monitor is being dropped.
-    stop: Option<oneshot::Sender<()>>,
+    stop_sender: Option<oneshot::Sender<()>>,
     thread: Option<thread::JoinHandle<()>>,
 }
 
@@ -74,13 +74,13 @@ impl MonitorHandle {
         let system = |source| ServeError::System { what: "monitor", source };
         let listener = http.map(listen).transpose()?;
         let (snapshot, activity) = (Mutex::default(), Mutex::new(READING_LOG.to_owned()));
-        let (disk_space, memory) = (watch::Sender::new(None), watch::Sender::new(None));
+        let (disk_space, memory_bytes) = (watch::Sender::new(None), watch::Sender::new(None));
         let shared_state = Arc::new(MonitorState {
             start_time: SystemTime::now(),
             snapshot,
             activity,
             disk_space,
-            memory,
+            memory_bytes,
             relay: Arc::default(),
         });
         let (end, ended) = oneshot::channel();
@@ -97,7 +97,13 @@ impl MonitorHandle {
             });
         });
         let thread = Some(thread.map_err(system)?);
-        Ok(Self { shared_state, last_published: None, lag: ApplyLag::default(), stop: Some(end), thread })
+        Ok(Self {
+            shared_state,
+            last_published: None,
+            lag: ApplyLag::default(),
+            stop_sender: Some(end),
+            thread,
+        })
     }
 
     /// Sets the activity to report while the broker is not serving.
@@ -112,18 +118,18 @@ impl MonitorHandle {
     }
 
     /// Returns whether the next status update is due.
-    pub(super) fn is_due(&self) -> bool {
+    pub(super) fn is_publish_due(&self) -> bool {
         self.last_published.is_none_or(|published| published.elapsed() >= MONITOR_UPDATE_INTERVAL)
     }
 
     /// Returns the last sampled disk space, and the process's memory usage in bytes.
     pub(super) fn resource_usage(&self) -> (Option<DiskSpace>, Option<u64>) {
-        (*self.shared_state.disk_space.borrow(), *self.shared_state.memory.borrow())
+        (*self.shared_state.disk_space.borrow(), *self.shared_state.memory_bytes.borrow())
     }
 
     /// Publishes a status snapshot, unless a reader currently holds the lock.
     pub(super) fn publish(&mut self, mut snapshot: StatusSnapshot) {
-        snapshot.is_behind =
+        snapshot.is_apply_lagging =
             self.lag.is_behind(snapshot.taken_at, snapshot.status.commit, snapshot.status.applied);
         self.last_published = Some(snapshot.taken_at);
         if let Ok(mut slot) = self.shared_state.snapshot.try_lock() {
@@ -134,7 +140,7 @@ impl MonitorHandle {
 
 impl Drop for MonitorHandle {
     fn drop(&mut self) {
-        drop(self.stop.take());
+        drop(self.stop_sender.take());
         let Some(thread) = self.thread.take() else { return };
         let until = Instant::now() + THREAD_JOIN_TIMEOUT;
         while !thread.is_finished() && Instant::now() < until {
@@ -152,14 +158,14 @@ impl Drop for MonitorHandle {
 /// detection can be late by the allowed lag, but there are no false positives.
 #[derive(Debug, Default)]
 struct ApplyLag {
-    sample: Option<(u64, Instant)>,
+    sampled_commit: Option<(u64, Instant)>,
 }
 
 impl ApplyLag {
     fn is_behind(&mut self, now: Instant, commit: u64, applied: u64) -> bool {
-        let (index, since) = *self.sample.get_or_insert((commit, now));
+        let (index, since) = *self.sampled_commit.get_or_insert((commit, now));
         if index <= applied {
-            self.sample = Some((commit, now));
+            self.sampled_commit = Some((commit, now));
             return false;
         }
         now.duration_since(since) >= APPLY_LAG_MAX
@@ -205,12 +211,12 @@ async fn sample_resources(shared_state: &MonitorState, data: PathBuf) {
             size: disk.f_blocks * disk.f_frsize,
         });
         shared_state.disk_space.send_replace(disk_space);
-        shared_state.memory.send_replace(own_memory());
+        shared_state.memory_bytes.send_replace(resident_memory_bytes());
     }
 }
 
 /// Returns the resident memory of this process in bytes, excluding file-backed pages such as the log.
-fn own_memory() -> Option<u64> {
+fn resident_memory_bytes() -> Option<u64> {
     let pages = procfs::process::Process::myself().and_then(|process| process.statm()).ok()?;
     Some(pages.resident.checked_sub(pages.shared)? * page_size() as u64)
 }

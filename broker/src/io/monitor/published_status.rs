@@ -35,16 +35,16 @@ pub(in crate::io) struct StatusSnapshot {
     pub(in crate::io) checkpoint_usage: ResourceUsage,
     pub(in crate::io) retention: RetentionStatus,
     /// The applied state, and the log time in milliseconds.
-    pub(in crate::io) state: (StateMachine, u64),
+    pub(in crate::io) state_and_log_time: (StateMachine, u64),
     /// Whether entries committed more than `APPLY_LAG_MAX` ago are still unapplied.
-    pub(in crate::io) is_behind: bool,
+    pub(in crate::io) is_apply_lagging: bool,
     pub(in crate::io) connections: ConnectionStats,
     /// Number of subscriptions and watches.
-    pub(in crate::io) readers: u64,
+    pub(in crate::io) reader_count: u64,
     /// Number of rejected client connections since startup, by reason.
     pub(in crate::io) rejection_totals: [(ConnectionRejectReason, u64); 3],
     /// Whether this broker has a connection to each of its peers.
-    pub(in crate::io) peers: Vec<(BrokerId, bool)>,
+    pub(in crate::io) peer_link_states: Vec<(BrokerId, bool)>,
     pub(in crate::io) certificates: Vec<CertificateExpiry>,
     /// The certificates of connected clients, as pairs of expiry time (Unix seconds) and client name.
     pub(in crate::io) client_certificates: Vec<(u64, String)>,
@@ -65,7 +65,7 @@ pub(super) struct MonitorState {
     /// The activity to report while the broker is not serving.
     pub(super) activity: Mutex<String>,
     pub(super) disk_space: watch::Sender<Option<DiskSpace>>,
-    pub(super) memory: watch::Sender<Option<u64>>,
+    pub(super) memory_bytes: watch::Sender<Option<u64>>,
     pub(super) relay: Arc<RelayMetrics>,
 }
 
@@ -86,8 +86,8 @@ impl MonitorState {
         let Some(snapshot) = self.snapshot() else {
             return Err(self.activity.lock().unwrap_or_else(PoisonError::into_inner).clone());
         };
-        let text = systemd_notify::describe(&snapshot.status, snapshot.readiness);
-        match (self.liveness_error(), snapshot.readiness, snapshot.is_behind) {
+        let text = systemd_notify::status_text(&snapshot.status, snapshot.readiness);
+        match (self.liveness_error(), snapshot.readiness, snapshot.is_apply_lagging) {
             (Some(fault), ..) => Err(fault),
             (None, BrokerReadiness::Ready, false) => Ok(text),
             (None, BrokerReadiness::Ready, true) => {

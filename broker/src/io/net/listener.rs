@@ -18,12 +18,12 @@ use tokio::time::timeout;
 
 use crate::io::{
     clients::connection,
-    error_chain::with_causes,
+    error_chain::format_error_chain,
     limits::{HANDSHAKE_TIMEOUT, HANDSHAKES_BEFORE_RETRY, HANDSHAKES_MAX, HANDSHAKES_WITHOUT_LEADER},
     peers::{PeerConnections, inbound_connection, outbound_connection},
     relay::CarrierAcceptor,
     shared_broker_state::Broker,
-    tls::{ConnectionRole, chain_of, credentials, protocol_of},
+    tls::{ConnectionRole, alpn_protocol_of, certificate_chain_of, credentials},
 };
 
 /// The `tracing` target of this module's log lines.
@@ -32,7 +32,7 @@ pub(in crate::io) const LOG_TARGET: &str = module_path!();
 /// Accepts connections until the socket is closed.
 pub(in crate::io) async fn listen(broker: Rc<Broker>, peers: Rc<PeerConnections>, relay: CarrierAcceptor) {
     while let Some(incoming) = broker.network().endpoint.accept().await {
-        let handshakes = broker.handshakes.count();
+        let handshakes = broker.pending_handshakes.count();
         // Without a leader, all clients keep reconnecting. Their handshakes must not delay the election.
         let limit = if broker.core().leader().is_some() { HANDSHAKES_MAX } else { HANDSHAKES_WITHOUT_LEADER };
         let is_rejected = handshakes >= limit && !peers.has_address(incoming.remote_address());
@@ -41,8 +41,8 @@ pub(in crate::io) async fn listen(broker: Rc<Broker>, peers: Rc<PeerConnections>
         } else if handshakes >= HANDSHAKES_BEFORE_RETRY && incoming.may_retry() {
             // `may_retry` returned true, so this cannot fail.
             let _retried = incoming.retry();
-        } else if TunnelLayer::of(&incoming) == Some(TunnelLayer::Carrier) {
-            let (handshake, relay) = (broker.handshakes.enter(), relay.clone());
+        } else if TunnelLayer::from_incoming(&incoming) == Some(TunnelLayer::Carrier) {
+            let (handshake, relay) = (broker.pending_handshakes.increment_scoped(), relay.clone());
             broker.spawn(async move {
                 relay.accept(incoming).await;
                 drop(handshake);
@@ -56,7 +56,7 @@ pub(in crate::io) async fn listen(broker: Rc<Broker>, peers: Rc<PeerConnections>
 
 async fn handle_incoming(broker: &Rc<Broker>, peers: &PeerConnections, incoming: Incoming) {
     let address = incoming.remote_address();
-    let handshake = broker.handshakes.enter();
+    let handshake = broker.pending_handshakes.increment_scoped();
     let connecting = async { broker.network().accept(incoming)?.await };
     let connection = match timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
@@ -65,8 +65,12 @@ async fn handle_incoming(broker: &Rc<Broker>, peers: &PeerConnections, incoming:
     };
     drop(handshake);
     let credentials = broker.network().credentials();
-    let now = credentials.tls.time().now();
-    let role = credentials.tls.role(protocol_of(&connection).as_deref(), &chain_of(&connection), now);
+    let now = credentials.tls.time_provider().now();
+    let role = credentials.tls.connection_role(
+        alpn_protocol_of(&connection).as_deref(),
+        &certificate_chain_of(&connection),
+        now,
+    );
     if role.is_ok() {
         broker.spawn(credentials::close_when_untrusted(
             broker.network().watch_credentials(),
@@ -82,9 +86,9 @@ async fn handle_incoming(broker: &Rc<Broker>, peers: &PeerConnections, incoming:
         }
         Ok(ConnectionRole::Peer(peer)) => inbound_connection::serve(broker, peers, peer, connection).await,
         Err(error) => {
-            tracing::warn!(%address, error = with_causes(&error), "rejected a connection whose certificate does not \
+            tracing::warn!(%address, error = format_error_chain(&error), "rejected a connection whose certificate does not \
                 allow the requested role");
-            CloseCode::WrongRole.close(&connection, &with_causes(&error));
+            CloseCode::WrongRole.close(&connection, &format_error_chain(&error));
         }
     }
 }
@@ -96,7 +100,8 @@ fn log_handshake_failure(
     address: SocketAddr,
     error: &ConnectionError,
 ) {
-    let (flaw, error_chain) = (CertificateProblem::from_message(&error.to_string()), with_causes(error));
+    let (flaw, error_chain) =
+        (CertificateProblem::from_message(&error.to_string()), format_error_chain(error));
     match (flaw, error) {
         (Some(flaw), ConnectionError::TransportError(_)) => {
             tracing::warn!(%address, %flaw, error = error_chain, "rejected a connection because of its certificate");
@@ -115,7 +120,7 @@ fn log_handshake_failure(
 }
 
 async fn accept_client(broker: &Rc<Broker>, connection: Connection) {
-    if !broker.has_connection_slot(&chain_of(&connection)) {
+    if !broker.has_connection_slot(&certificate_chain_of(&connection)) {
         tracing::warn!(client = %connection.remote_address(), limit = broker.network().clients_max,
             "rejected a client: `connections_max` is reached");
         broker.record_rejection(
@@ -124,6 +129,6 @@ async fn accept_client(broker: &Rc<Broker>, connection: Connection) {
         );
         return CloseCode::Busy.close(&connection, "too many clients are connected");
     }
-    let _slot = broker.clients.enter();
+    let _slot = broker.connected_clients.increment_scoped();
     connection::serve(broker, connection).await;
 }

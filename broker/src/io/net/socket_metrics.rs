@@ -34,15 +34,15 @@ pub(in crate::io) struct CountedSocket {
 /// The traffic in one direction.
 #[derive(Debug, Default)]
 struct TrafficCounters {
-    calls: AtomicU64,
+    syscalls: AtomicU64,
     datagrams: AtomicU64,
     bytes: AtomicU64,
 }
 
 impl TrafficCounters {
     /// Counts the datagrams and bytes of one system call.
-    fn count(&self, datagrams: usize, bytes: usize) {
-        self.calls.fetch_add(1, Ordering::Relaxed);
+    fn record_syscall(&self, datagrams: usize, bytes: usize) {
+        self.syscalls.fetch_add(1, Ordering::Relaxed);
         self.datagrams.fetch_add(datagrams as u64, Ordering::Relaxed);
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
@@ -67,10 +67,10 @@ impl CountedSocket {
     pub(in crate::io) fn traffic(&self) -> SocketStats {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         SocketStats {
-            sends: read(&self.sent.calls),
+            send_calls: read(&self.sent.syscalls),
             datagrams_sent: read(&self.sent.datagrams),
             bytes_sent: read(&self.sent.bytes),
-            receives: read(&self.received.calls),
+            receive_calls: read(&self.received.syscalls),
             datagrams_received: read(&self.received.datagrams),
             bytes_received: read(&self.received.bytes),
         }
@@ -78,7 +78,7 @@ impl CountedSocket {
 }
 
 /// Returns the number of datagrams in a buffer that the kernel splits into segments (GSO or GRO).
-fn datagrams(bytes: usize, segment: usize) -> usize {
+fn datagram_count(bytes: usize, segment: usize) -> usize {
     // An empty datagram counts, too.
     if segment == 0 { 1 } else { bytes.div_ceil(segment).max(1) }
 }
@@ -91,7 +91,7 @@ impl AsyncUdpSocket for CountedSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         self.inner.try_send(transmit)?;
         let bytes = transmit.contents.len();
-        self.sent.count(datagrams(bytes, transmit.segment_size.unwrap_or(bytes)), bytes);
+        self.sent.record_syscall(datagram_count(bytes, transmit.segment_size.unwrap_or(bytes)), bytes);
         Ok(())
     }
 
@@ -107,8 +107,8 @@ impl AsyncUdpSocket for CountedSocket {
         let received = self.inner.poll_recv(context, buffers, metas);
         if let Poll::Ready(Ok(count)) = received {
             let metas = &metas[..count];
-            let arrived = metas.iter().map(|meta| datagrams(meta.len, meta.stride)).sum();
-            self.received.count(arrived, metas.iter().map(|meta| meta.len).sum());
+            let arrived = metas.iter().map(|meta| datagram_count(meta.len, meta.stride)).sum();
+            self.received.record_syscall(arrived, metas.iter().map(|meta| meta.len).sum());
         }
         received
     }
@@ -153,20 +153,26 @@ mod tests {
         poll_fn(|context| poller.as_mut().poll_writable(context)).await.unwrap();
         one.try_send(&transmit).unwrap();
         let sent = one.traffic();
-        assert_eq!((sent.sends, sent.datagrams_sent, sent.bytes_sent, sent.receives), (1, 1, 10, 0));
+        assert_eq!(
+            (sent.send_calls, sent.datagrams_sent, sent.bytes_sent, sent.receive_calls),
+            (1, 1, 10, 0)
+        );
         let (mut memory, mut metas) = ([0; 64], [RecvMeta::default()]);
         let buffers = &mut [IoSliceMut::new(&mut memory)];
         poll_fn(|context| two.poll_recv(context, buffers, &mut metas)).await.unwrap();
         let received = two.traffic();
-        assert_eq!((received.receives, received.datagrams_received, received.bytes_received), (1, 1, 10));
-        assert_eq!(received.sends, 0);
+        assert_eq!(
+            (received.receive_calls, received.datagrams_received, received.bytes_received),
+            (1, 1, 10)
+        );
+        assert_eq!(received.send_calls, 0);
     }
 
     #[test]
     fn segmented_buffer_counts_as_one_datagram_per_segment() {
-        assert_eq!(datagrams(0, 0), 1);
-        assert_eq!(datagrams(1200, 1200), 1);
-        assert_eq!(datagrams(1201, 1200), 2);
-        assert_eq!(datagrams(5, 0), 1);
+        assert_eq!(datagram_count(0, 0), 1);
+        assert_eq!(datagram_count(1200, 1200), 1);
+        assert_eq!(datagram_count(1201, 1200), 2);
+        assert_eq!(datagram_count(5, 0), 1);
     }
 }

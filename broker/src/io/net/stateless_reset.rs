@@ -48,7 +48,7 @@ struct RandomCidGenerator(&'static dyn SecureRandom);
 /// # Errors
 ///
 /// Fails if a new secret cannot be written.
-pub(in crate::io) fn configure(
+pub(in crate::io) fn configure_reset_key(
     config: &mut EndpointConfig,
     disk: &dyn Disk,
 ) -> Result<(), MultiSectionFileError> {

@@ -27,7 +27,7 @@ pub(in crate::io) struct LowWakeupSocket {
     io: AsyncFd<UdpSocket>,
     state: UdpSocketState,
     /// Whether the last send failed because the send buffer was full.
-    is_full: AtomicBool,
+    is_send_buffer_full: AtomicBool,
 }
 
 impl LowWakeupSocket {
@@ -35,26 +35,26 @@ impl LowWakeupSocket {
     pub(in crate::io) fn new(socket: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
         let io = register(socket, Interest::READABLE)?;
-        Ok(Self { io, state, is_full: AtomicBool::new(false) })
+        Ok(Self { io, state, is_send_buffer_full: AtomicBool::new(false) })
     }
 
     async fn wait_writable(self: Arc<Self>) -> io::Result<()> {
         let socket = register(self.io.get_ref().try_clone()?, Interest::WRITABLE)?;
         let _ready = socket.writable().await?;
-        self.is_full.store(false, Ordering::Relaxed);
+        self.is_send_buffer_full.store(false, Ordering::Relaxed);
         Ok(())
     }
 }
 
 impl AsyncUdpSocket for LowWakeupSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(WritablePoller { socket: self, wait: None })
+        Box::pin(WritablePoller { socket: self, writable_future: None })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let sent = self.state.send(self.io.get_ref().into(), transmit);
         if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-            self.is_full.store(true, Ordering::Relaxed);
+            self.is_send_buffer_full.store(true, Ordering::Relaxed);
         }
         sent
     }
@@ -113,25 +113,27 @@ fn register(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSock
 /// One connection's poller for writability.
 struct WritablePoller {
     socket: Arc<LowWakeupSocket>,
-    wait: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
+    writable_future: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
 }
 
 impl UdpPoller for WritablePoller {
     fn poll_writable(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.wait.is_none() && !self.socket.is_full.load(Ordering::Relaxed) {
+        if self.writable_future.is_none() && !self.socket.is_send_buffer_full.load(Ordering::Relaxed) {
             return Poll::Ready(Ok(()));
         }
         let socket = Arc::clone(&self.socket);
-        let wait = self.wait.get_or_insert_with(|| Box::pin(socket.wait_writable()));
+        let wait = self.writable_future.get_or_insert_with(|| Box::pin(socket.wait_writable()));
         let result = ready!(wait.as_mut().poll(context));
-        self.wait = None;
+        self.writable_future = None;
         Poll::Ready(result)
     }
 }
 
 impl fmt::Debug for WritablePoller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WritablePoller").field("waits", &self.wait.is_some()).finish_non_exhaustive()
+        f.debug_struct("WritablePoller")
+            .field("waits", &self.writable_future.is_some())
+            .finish_non_exhaustive()
     }
 }
 
@@ -166,8 +168,8 @@ mod tests {
     async fn full_socket_waits_until_it_is_writable() {
         let socket = socket();
         let mut poller = Arc::clone(&socket).create_io_poller();
-        socket.is_full.store(true, Ordering::Relaxed);
+        socket.is_send_buffer_full.store(true, Ordering::Relaxed);
         poll_fn(|context| poller.as_mut().poll_writable(context)).await.unwrap();
-        assert!(!socket.is_full.load(Ordering::Relaxed), "the socket is writable");
+        assert!(!socket.is_send_buffer_full.load(Ordering::Relaxed), "the socket is writable");
     }
 }

@@ -17,7 +17,7 @@ const SAMPLE_INTERVAL_US: u64 = 20_000;
 #[derive(Debug, Default)]
 pub(in crate::io) struct PeerActivitySampler {
     sampled_at: MonotonicTime,
-    frames: BTreeMap<BrokerId, u64>,
+    frame_counts: BTreeMap<BrokerId, u64>,
 }
 
 impl PeerActivitySampler {
@@ -28,7 +28,7 @@ impl PeerActivitySampler {
         peers: &PeerConnections,
         core: &mut BrokerCore,
     ) {
-        if now.since(self.sampled_at) < SAMPLE_INTERVAL_US {
+        if now.micros_since(self.sampled_at) < SAMPLE_INTERVAL_US {
             return;
         }
         let since = std::mem::replace(&mut self.sampled_at, now);
@@ -39,9 +39,9 @@ impl PeerActivitySampler {
                 true => link.connection().map(|outbound| outbound.stats().frame_rx.acks),
                 false => peers.inbound.borrow().get(peer).map(|inbound| inbound.stats().frame_rx.stream),
             };
-            if frames
-                .is_some_and(|frames| self.frames.insert(*peer, frames).is_some_and(|last| frames > last))
-            {
+            if frames.is_some_and(|frames| {
+                self.frame_counts.insert(*peer, frames).is_some_and(|last| frames > last)
+            }) {
                 core.handle_peer_activity(now, *peer, since);
             }
         }

@@ -10,7 +10,7 @@ use sequor_transport::address::{Address, canonical};
 
 /// Returns whether a socket bound to `local_address` receives packets sent to `target`. A socket on `0.0.0.0` or `[::]`
 /// matches every IP address; this does not check which ones the machine has.
-fn receives_at(local_address: SocketAddr, target: SocketAddr) -> bool {
+fn receives_packets_for(local_address: SocketAddr, target: SocketAddr) -> bool {
     let same = |a: SocketAddr, b: SocketAddr| a.ip().to_canonical() == b.ip().to_canonical();
     local_address.port() == target.port()
         && (local_address.ip().is_unspecified() || same(local_address, target))
@@ -30,7 +30,7 @@ fn is_reachable(local_address: SocketAddr, advertised: &Address, mut resolved: V
         [] => {
             advertised.port() == local_address.port() && !(is_remote_name && local_address.ip().is_loopback())
         }
-        _ => resolved.into_iter().any(|target| receives_at(local_address, target)),
+        _ => resolved.into_iter().any(|target| receives_packets_for(local_address, target)),
     }
 }
 
@@ -84,7 +84,7 @@ mod tests {
             ("127.0.0.1:7402", "10.0.0.1:7402", false),
         ] {
             assert_eq!(
-                receives_at(socket_address(listen), socket_address(known)),
+                receives_packets_for(socket_address(listen), socket_address(known)),
                 expected,
                 "{listen} for {known}"
             );

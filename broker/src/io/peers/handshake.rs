@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::{
     peer_incarnations::IncarnationPinError,
-    stream_framing::{MessageReader, PeerStreamError, framed},
+    stream_framing::{MessageReader, PeerStreamError, with_length_prefix},
 };
 use crate::{
     core::{
@@ -151,7 +151,7 @@ pub(in crate::io) async fn accept(
 }
 
 async fn send_hello(broker: &dyn LocalPeer, send: &mut SendStream) -> Result<(), PeerHandshakeError> {
-    let mut chunks = framed(vec![broker.peer_hello().encode()]);
+    let mut chunks = with_length_prefix(vec![broker.peer_hello().encode()]);
     Ok(send.write_all_chunks(&mut chunks).await?)
 }
 
@@ -163,15 +163,15 @@ async fn receive_hello(
     let mut messages = MessageReader::new(recv, PEER_HELLO_BYTES_MAX);
     let bytes = messages.next().await?.ok_or(PeerHandshakeError::NoHello)?;
     let hello = PeerHello::decode(&bytes)?;
-    check(&hello, &broker.peer_hello(), peer)?;
+    validate_hello(&hello, &broker.peer_hello(), peer)?;
     broker.check_pin(peer, hello.incarnation)?;
     Ok(hello.boot_id)
 }
 
-fn check(hello: &PeerHello, own: &PeerHello, peer: BrokerId) -> Result<(), PeerHandshakeError> {
-    let (oldest, newest) = hello.versions;
-    if oldest > own.versions.1 || newest < own.versions.0 {
-        return Err(PeerHandshakeError::Version { found: hello.versions });
+fn validate_hello(hello: &PeerHello, own: &PeerHello, peer: BrokerId) -> Result<(), PeerHandshakeError> {
+    let (oldest, newest) = hello.protocol_versions;
+    if oldest > own.protocol_versions.1 || newest < own.protocol_versions.0 {
+        return Err(PeerHandshakeError::Version { found: hello.protocol_versions });
     }
     if hello.cluster != own.cluster {
         let (own, found) = (own.cluster.to_string(), hello.cluster.to_string());

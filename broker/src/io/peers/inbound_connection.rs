@@ -18,7 +18,7 @@ use super::{
 use crate::{
     core::{PEER_MESSAGE_BYTES_MAX, PeerDecodeError, PeerMessage},
     io::{
-        error_chain::with_causes,
+        error_chain::format_error_chain,
         limits::{PEER_RECEIVE_WINDOW_BYTES, PEER_STREAMS_MAX},
         shared_broker_state::Broker,
         storage::repair_requests,
@@ -54,11 +54,11 @@ pub(in crate::io) async fn serve(
     let boot_id = match handshake::accept(&**broker, peer, &connection).await {
         Ok(boot_id) => boot_id,
         Err(error) => {
-            tracing::warn!(%peer, error = with_causes(&error), "rejected a peer");
+            tracing::warn!(%peer, error = format_error_chain(&error), "rejected a peer");
             if error.is_rejection() {
-                broker.rejections().record_peer(peer, with_causes(&error), Instant::now());
+                broker.rejections().record_peer(peer, format_error_chain(&error), Instant::now());
             }
-            return error.close_code().close(&connection, &with_causes(&error));
+            return error.close_code().close(&connection, &format_error_chain(&error));
         }
     };
     tracing::info!(%peer, address = %connection.remote_address(), "peer connected");
@@ -71,8 +71,8 @@ pub(in crate::io) async fn serve(
             if let Err(error) = read_peer_stream(&task_broker, peer, recv).await
                 && !matches!(error, PeerLaneReadError::Stream(PeerStreamError::Read(_)))
             {
-                tracing::warn!(%peer, error = with_causes(&error), "cannot read a peer's stream");
-                CloseCode::Protocol.close(&connection, &with_causes(&error));
+                tracing::warn!(%peer, error = format_error_chain(&error), "cannot read a peer's stream");
+                CloseCode::Protocol.close(&connection, &format_error_chain(&error));
             }
         });
     }
@@ -91,7 +91,7 @@ async fn read_peer_stream(
     let Some(lane) = messages.first_byte().await? else { return Ok(()) };
     stream_kind_from_byte(lane).ok_or(PeerLaneReadError::Unknown(lane))?;
     while let Some(bytes) = messages.next().await? {
-        broker.handle_peer(peer, PeerMessage::decode(bytes)?);
+        broker.handle_peer_message(peer, PeerMessage::decode(bytes)?);
     }
     Ok(())
 }

@@ -55,7 +55,7 @@ impl PeerConnections {
 
     /// Returns each peer, and whether its link is connected.
     pub(super) fn link_states(&self) -> Vec<(BrokerId, bool)> {
-        self.links.borrow().iter().map(|(peer, link)| (*peer, link.is_up())).collect()
+        self.links.borrow().iter().map(|(peer, link)| (*peer, link.is_connected())).collect()
     }
 
     /// Returns whether this is a known address of any peer.
@@ -83,7 +83,7 @@ impl PeerConnections {
             let known = self.links.borrow().get(&peer.id).cloned();
             match known {
                 Some(link) => link.set_address(&peer.address),
-                None => self.open(peer.id, &peer.address),
+                None => self.open_link(peer.id, &peer.address),
             }
         }
         self.links.borrow_mut().retain(|peer, link| {
@@ -103,10 +103,10 @@ impl PeerConnections {
         self.members.replace(Some(members));
     }
 
-    fn open(&self, peer: BrokerId, address: &str) {
+    fn open_link(&self, peer: BrokerId, address: &str) {
         let link = Rc::new(PeerLink::new(peer, address));
         self.links.borrow_mut().insert(peer, Rc::clone(&link));
-        self.broker.spawn(link.maintain(Rc::clone(&self.broker)));
+        self.broker.spawn(link.keep_connected(Rc::clone(&self.broker)));
     }
 
     /// Records an incoming connection from a peer with the boot ID `boot_id`, and closes the peer's previous
@@ -117,7 +117,7 @@ impl PeerConnections {
         }
         let from = connection.remote_address();
         if !self.links.borrow().contains_key(&peer) {
-            self.open(peer, &from.to_string());
+            self.open_link(peer, &from.to_string());
         }
         if let Some(link) = self.links.borrow().get(&peer) {
             link.record_inbound(boot_id, from, connection.rtt());

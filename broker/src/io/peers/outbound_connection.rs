@@ -55,19 +55,19 @@ use tokio::{
 use super::{
     connectivity,
     handshake::{self, PeerHandshakeError},
-    stream_framing::{framed, stream_kind_byte},
+    stream_framing::{stream_kind_byte, with_length_prefix},
 };
 use crate::{
     core::{PeerMessage, PeerStreamKind},
     io::{
-        error_chain::with_causes,
+        error_chain::format_error_chain,
         limits::{
             HANDSHAKE_TIMEOUT, PEER_CONNECT_ROUND_TRIPS, PEER_CONNECT_TIMEOUT, PEER_QUEUE_BYTES_MAX,
             PEER_RESPONSE_GRACE, RECONNECT_BACKOFF_MAX, RECONNECT_BACKOFF_MIN, ROUND_TRIP_SAMPLE_INTERVAL,
         },
         shared_broker_state::{Broker, BrokerEndpoint},
         tls::{
-            ConnectionRoleError, chain_of,
+            ConnectionRoleError, certificate_chain_of,
             credentials::{self, Credentials},
             server_name,
         },
@@ -167,12 +167,12 @@ pub(in crate::io) struct PeerLink {
     last_source_address: Cell<Option<SocketAddr>>,
     connection: RefCell<Option<Connection>>,
     /// The socket addresses that this broker last tried for the peer.
-    candidates: RefCell<Vec<SocketAddr>>,
+    candidate_addresses: RefCell<Vec<SocketAddr>>,
     resolver: DnsResolver,
     /// The latest round-trip time of a connection from or to the peer. Zero before the first connection.
     round_trip: Cell<Duration>,
-    urgent: PeerSendQueue,
-    bulk: PeerSendQueue,
+    urgent_queue: PeerSendQueue,
+    bulk_queue: PeerSendQueue,
     /// The boot ID of the connected peer process, or `None` if there is no connection.
     connected_boot_id: Cell<Option<u64>>,
     /// Notified when a new process of the peer connects to this broker, which means that the peer has started or
@@ -180,7 +180,7 @@ pub(in crate::io) struct PeerLink {
     new_process_seen: Notify,
     /// Whether the peer was removed from the cluster.
     is_removed: Cell<bool>,
-    removed: Notify,
+    removal_signal: Notify,
 }
 
 /// A size-bounded queue of the framed messages for one peer stream, oldest first.
@@ -193,27 +193,27 @@ struct PeerSendQueue {
 }
 
 impl PeerLink {
-    /// Creates the link to a peer. It stays disconnected until [`PeerLink::maintain`] runs.
+    /// Creates the link to a peer. It stays disconnected until [`PeerLink::keep_connected`] runs.
     pub(in crate::io) fn new(peer: BrokerId, address: &str) -> Self {
         Self {
             peer,
             address: RefCell::new(address.to_owned()),
             last_source_address: Cell::new(None),
             connection: RefCell::default(),
-            candidates: RefCell::default(),
+            candidate_addresses: RefCell::default(),
             resolver: DnsResolver::default(),
             round_trip: Cell::default(),
-            urgent: PeerSendQueue::default(),
-            bulk: PeerSendQueue::default(),
+            urgent_queue: PeerSendQueue::default(),
+            bulk_queue: PeerSendQueue::default(),
             connected_boot_id: Cell::new(None),
             new_process_seen: Notify::new(),
             is_removed: Cell::new(false),
-            removed: Notify::new(),
+            removal_signal: Notify::new(),
         }
     }
 
     /// Returns whether the link is connected.
-    pub(in crate::io) fn is_up(&self) -> bool {
+    pub(in crate::io) fn is_connected(&self) -> bool {
         self.connected_boot_id.get().is_some()
     }
 
@@ -229,7 +229,7 @@ impl PeerLink {
 
     /// Returns whether this is a known address of the peer.
     pub(in crate::io) fn has_address(&self, candidate: SocketAddr) -> bool {
-        self.candidates.borrow().iter().any(|known| {
+        self.candidate_addresses.borrow().iter().any(|known| {
             (known.ip().to_canonical(), known.port()) == (candidate.ip().to_canonical(), candidate.port())
         })
     }
@@ -237,7 +237,7 @@ impl PeerLink {
     /// Shuts the link down permanently, and notifies the peer that it was removed from the cluster.
     pub(in crate::io) fn mark_removed(&self) {
         self.is_removed.set(true);
-        self.removed.notify_waiters();
+        self.removal_signal.notify_waiters();
     }
 
     /// Records that the peer has connected to this broker from `from`, with the boot ID `boot_id`.
@@ -254,11 +254,11 @@ impl PeerLink {
     /// exponential retransmission backoff.
     async fn wait_until_attempt_is_stale(&self) {
         self.new_process_seen.notified().await;
-        sleep(self.with_round_trips(PEER_RESPONSE_GRACE)).await;
+        sleep(self.extend_by_round_trips(PEER_RESPONSE_GRACE)).await;
     }
 
     /// Extends a timeout by the round trips that a connection attempt needs.
-    fn with_round_trips(&self, timeout: Duration) -> Duration {
+    fn extend_by_round_trips(&self, timeout: Duration) -> Duration {
         timeout + self.round_trip.get() * PEER_CONNECT_ROUND_TRIPS
     }
 
@@ -267,11 +267,11 @@ impl PeerLink {
     #[must_use]
     pub(in crate::io) fn send(&self, message: &PeerMessage) -> bool {
         self.connected_boot_id.get().is_none()
-            || self.queue(message.stream_kind()).push(framed(message.encode()))
+            || self.queue(message.stream_kind()).push(with_length_prefix(message.encode()))
     }
 
     /// Keeps the link connected until the peer is removed from the cluster.
-    pub(in crate::io) async fn maintain(self: Rc<Self>, broker: Rc<Broker>) {
+    pub(in crate::io) async fn keep_connected(self: Rc<Self>, broker: Rc<Broker>) {
         let mut backoff = RECONNECT_BACKOFF_MIN;
         let mut last_error = String::new();
         let mut replacement = None;
@@ -308,7 +308,7 @@ impl PeerLink {
             }
             // Log each error only once, because an unreachable peer would flood the log. At shutdown all links end
             // anyway.
-            let message = with_causes(&error);
+            let message = format_error_chain(&error);
             if !broker.is_stopping() && (was_up || last_error != message) {
                 if is_graceful_shutdown(&error) {
                     tracing::info!(peer = %self.peer, address, "the peer is shutting down");
@@ -333,7 +333,7 @@ impl PeerLink {
         let connection = self.dial(broker.network(), &credentials).await?;
         match handshake::initiate(broker, self.peer, &connection).await {
             Ok(boot_id) => {
-                let since = credentials.tls.time().now();
+                let since = credentials.tls.time_provider().now();
                 Ok(EstablishedConnection { connection, boot_id, established_at: since, credentials })
             }
             Err(_) if is_closed_as_removed(&connection) => Err(LinkError::SelfRemoved),
@@ -377,11 +377,15 @@ impl PeerLink {
         let candidates = timeout(PEER_CONNECT_TIMEOUT, self.resolve_candidates(network.local_address)).await;
         let attempts = candidates.map_err(|_| LinkError::Timeout)??.into_iter().map(async |candidate| {
             let mut config = credentials.peer_client_config.clone();
-            config.transport_config(quic::config(QuicEndpointRole::Peer, network.settings, candidate));
+            config.transport_config(quic::direct_transport_config(
+                QuicEndpointRole::Peer,
+                network.settings,
+                candidate,
+            ));
             let mut connecting = endpoint.connect_with(config, candidate, &name)?;
             // Only the first response must be quick. If it is an error, the handshake reports it below.
             let first_response =
-                timeout(self.with_round_trips(PEER_CONNECT_TIMEOUT), connecting.handshake_data());
+                timeout(self.extend_by_round_trips(PEER_CONNECT_TIMEOUT), connecting.handshake_data());
             drop(first_response.await.map_err(|_| LinkError::Timeout)?);
             let connected = timeout(HANDSHAKE_TIMEOUT, connecting).await.map_err(|_| LinkError::Timeout)?;
             connected
@@ -390,8 +394,8 @@ impl PeerLink {
         let connection = address::first_success(attempts).await.map_err(|mut errors: Vec<LinkError>| {
             errors.pop().expect("there is at least one candidate address")
         })?;
-        if let Err(error) = credentials.tls.check_peer(self.peer, &chain_of(&connection)) {
-            CloseCode::WrongRole.close(&connection, &with_causes(&error));
+        if let Err(error) = credentials.tls.check_peer(self.peer, &certificate_chain_of(&connection)) {
+            CloseCode::WrongRole.close(&connection, &format_error_chain(&error));
             return Err(error.into());
         }
         Ok(connection)
@@ -412,7 +416,7 @@ impl PeerLink {
         let mut candidates: Vec<_> = found.into_iter().filter_map(adapt).collect();
         candidates
             .extend(last_source_address.and_then(adapt).filter(|candidate| !candidates.contains(candidate)));
-        self.candidates.borrow_mut().clone_from(&candidates);
+        self.candidate_addresses.borrow_mut().clone_from(&candidates);
         if candidates.is_empty() {
             Err(LinkError::Unreachable { address, local_address })
         } else {
@@ -434,10 +438,10 @@ impl PeerLink {
             tokio::select! {
                 error = connection.closed() => error.into(),
                 () = self.new_process_seen.notified() => LinkError::PeerRestarted,
-                () = self.removed.notified() => LinkError::PeerRemoved,
+                () = self.removal_signal.notified() => LinkError::PeerRemoved,
                 never = self.report_round_trips(broker, connection) => match never {},
-                Err(error) = self.write(PeerStreamKind::Urgent, connection) => error,
-                Err(error) = self.write(PeerStreamKind::Bulk, connection) => error,
+                Err(error) = self.write_queued_messages(PeerStreamKind::Urgent, connection) => error,
+                Err(error) = self.write_queued_messages(PeerStreamKind::Bulk, connection) => error,
             }
         };
         let mut replacement = pin!(self.reconnect_after_reload(broker, established));
@@ -445,8 +449,8 @@ impl PeerLink {
             biased;
             ended = &mut replacement => ended,
             // The peer closes this connection once it has the replacement, and that close may arrive first.
-            error = broken => match is_replaced(connection) {
-                true => timeout(self.with_round_trips(PEER_RESPONSE_GRACE), replacement).await.unwrap_or(Err(error)),
+            error = broken => match is_closed_as_replaced(connection) {
+                true => timeout(self.extend_by_round_trips(PEER_RESPONSE_GRACE), replacement).await.unwrap_or(Err(error)),
                 false => Err(error),
             },
         };
@@ -483,10 +487,14 @@ impl PeerLink {
         credentials::wait_for_reload(&mut changes, &established.credentials).await;
         let mut last_error = String::new();
         loop {
-            let chain = chain_of(&established.connection);
-            broker.network().credentials().tls.role(Some(ALPN_PEER), &chain, established.established_at)?;
+            let chain = certificate_chain_of(&established.connection);
+            broker.network().credentials().tls.connection_role(
+                Some(ALPN_PEER),
+                &chain,
+                established.established_at,
+            )?;
             let error = match self.connect(broker).await {
-                Err(error) if !matches!(error, LinkError::SelfRemoved) => with_causes(&error),
+                Err(error) if !matches!(error, LinkError::SelfRemoved) => format_error_chain(&error),
                 ended => return ended,
             };
             if last_error != error {
@@ -498,7 +506,7 @@ impl PeerLink {
         }
     }
 
-    async fn write(
+    async fn write_queued_messages(
         &self,
         stream_kind: PeerStreamKind,
         connection: &Connection,
@@ -517,8 +525,8 @@ impl PeerLink {
     fn mark_down(&self, broker: &Broker, was_up: bool) {
         self.connection.take();
         self.connected_boot_id.set(None);
-        self.urgent.clear();
-        self.bulk.clear();
+        self.urgent_queue.clear();
+        self.bulk_queue.clear();
         if was_up {
             broker.handle_peer_lost(self.peer);
         }
@@ -526,8 +534,8 @@ impl PeerLink {
 
     fn queue(&self, stream_kind: PeerStreamKind) -> &PeerSendQueue {
         match stream_kind {
-            PeerStreamKind::Urgent => &self.urgent,
-            PeerStreamKind::Bulk => &self.bulk,
+            PeerStreamKind::Urgent => &self.urgent_queue,
+            PeerStreamKind::Bulk => &self.bulk_queue,
         }
     }
 }
@@ -575,7 +583,7 @@ pub(in crate::io) fn is_closed_as_removed(connection: &Connection) -> bool {
 }
 
 /// Returns whether the remote end closed the connection because this broker opened a newer one.
-fn is_replaced(connection: &Connection) -> bool {
+fn is_closed_as_replaced(connection: &Connection) -> bool {
     is_closed_with(connection, CloseCode::Replaced)
 }
 
@@ -598,9 +606,9 @@ fn certificate_error(source: ConnectionError) -> Option<LinkError> {
 /// If this broker rejected the peer (and not the reverse), returns the reason.
 fn local_rejection_reason(error: &LinkError) -> Option<String> {
     match error {
-        LinkError::Handshake(rejection) if rejection.is_rejection() => Some(with_causes(rejection)),
+        LinkError::Handshake(rejection) if rejection.is_rejection() => Some(format_error_chain(rejection)),
         LinkError::WrongRole(_) | LinkError::Certificate { owner: OWNER_PEER, .. } => {
-            Some(with_causes(error))
+            Some(format_error_chain(error))
         }
         _ => None,
     }

@@ -101,7 +101,7 @@ impl IncarnationPins {
     /// Checks a peer's incarnation against its pin, or pins it at the first contact.
     ///
     /// Pinning blocks for a few milliseconds. That happens once for each pair of brokers.
-    pub(in crate::io) fn check(
+    pub(in crate::io) fn check_or_pin(
         &mut self,
         peer: BrokerId,
         found: Incarnation,
@@ -166,20 +166,20 @@ mod tests {
     fn peer_is_accepted_only_with_its_first_incarnation_even_after_a_crash() {
         let disk = MemoryDisk::new();
         let mut pins = IncarnationPins::load(Arc::new(disk.clone())).unwrap();
-        pins.check(BrokerId(2), ONE).unwrap();
-        pins.check(BrokerId(3), TWO).unwrap();
-        pins.check(BrokerId(2), ONE).unwrap();
+        pins.check_or_pin(BrokerId(2), ONE).unwrap();
+        pins.check_or_pin(BrokerId(3), TWO).unwrap();
+        pins.check_or_pin(BrokerId(2), ONE).unwrap();
         disk.crash(7);
 
         let mut pins = IncarnationPins::load(Arc::new(disk)).unwrap();
-        pins.check(BrokerId(2), ONE).unwrap();
-        let rejected = pins.check(BrokerId(2), TWO).unwrap_err();
+        pins.check_or_pin(BrokerId(2), ONE).unwrap();
+        let rejected = pins.check_or_pin(BrokerId(2), TWO).unwrap_err();
         assert!(
             matches!(rejected, IncarnationPinError::OtherIncarnation { known: ONE, found: TWO, .. }),
             "{rejected:?}"
         );
         assert!(rejected.to_string().contains("must not vote under its old id"), "{rejected}");
-        pins.check(BrokerId(3), TWO).unwrap();
+        pins.check_or_pin(BrokerId(3), TWO).unwrap();
     }
 
     #[test]

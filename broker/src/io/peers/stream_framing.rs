@@ -42,7 +42,7 @@ pub(in crate::io) enum PeerStreamError {
 }
 
 /// Prefixes the chunks of a message with its length.
-pub(in crate::io) fn framed(message: Vec<Bytes>) -> Vec<Bytes> {
+pub(in crate::io) fn with_length_prefix(message: Vec<Bytes>) -> Vec<Bytes> {
     let bytes: usize = message.iter().map(Bytes::len).sum();
     let length = u32::try_from(bytes).expect("a message is far below 4 GiB");
     let mut chunks = Vec::with_capacity(1 + message.len());
@@ -71,7 +71,7 @@ pub(in crate::io) fn stream_kind_from_byte(byte: u8) -> Option<PeerStreamKind> {
 pub(in crate::io) struct MessageReader<S> {
     source: S,
     buffered: Bytes,
-    limit: usize,
+    message_bytes_max: usize,
 }
 
 /// A source of bytes: a QUIC stream, or a list of chunks in tests.
@@ -87,33 +87,33 @@ impl ByteSource for RecvStream {
 }
 
 impl<S: ByteSource> MessageReader<S> {
-    /// Creates a reader for messages of at most `limit` bytes each.
-    pub(in crate::io) fn new(source: S, limit: usize) -> Self {
-        Self { source, buffered: Bytes::new(), limit }
+    /// Creates a reader for messages of at most `message_bytes_max` bytes each.
+    pub(in crate::io) fn new(source: S, message_bytes_max: usize) -> Self {
+        Self { source, buffered: Bytes::new(), message_bytes_max }
     }
 
     /// Returns the first byte of the stream, or `None` if the stream is empty.
     pub(in crate::io) async fn first_byte(&mut self) -> Result<Option<u8>, PeerStreamError> {
-        Ok(if self.fill().await? { Some(self.buffered.split_to(1)[0]) } else { None })
+        Ok(if self.fill_buffer().await? { Some(self.buffered.split_to(1)[0]) } else { None })
     }
 
     /// Returns the next message, or `None` if the stream ended at a message boundary. Copies a message only if it spans
     /// several chunks.
     pub(in crate::io) async fn next(&mut self) -> Result<Option<Bytes>, PeerStreamError> {
-        if !self.fill().await? {
+        if !self.fill_buffer().await? {
             return Ok(None);
         }
-        let length = self.take(LENGTH_BYTES).await?;
+        let length = self.read_exact(LENGTH_BYTES).await?;
         let length =
             u32::from_le_bytes(length[..].try_into().expect("exactly four bytes were read")) as usize;
-        if length == 0 || length > self.limit {
-            return Err(PeerStreamError::Length { found: length, limit: self.limit });
+        if length == 0 || length > self.message_bytes_max {
+            return Err(PeerStreamError::Length { found: length, limit: self.message_bytes_max });
         }
-        self.take(length).await.map(Some)
+        self.read_exact(length).await.map(Some)
     }
 
     /// Waits until bytes are available. Returns `false` at the end of the stream.
-    async fn fill(&mut self) -> Result<bool, ReadError> {
+    async fn fill_buffer(&mut self) -> Result<bool, ReadError> {
         if self.buffered.is_empty() {
             match self.source.chunk().await? {
                 Some(chunk) => self.buffered = chunk,
@@ -123,13 +123,13 @@ impl<S: ByteSource> MessageReader<S> {
         Ok(true)
     }
 
-    async fn take(&mut self, bytes: usize) -> Result<Bytes, PeerStreamError> {
+    async fn read_exact(&mut self, bytes: usize) -> Result<Bytes, PeerStreamError> {
         if self.buffered.len() >= bytes {
             return Ok(self.buffered.split_to(bytes));
         }
         let mut joined = BytesMut::with_capacity(bytes);
         while joined.len() < bytes {
-            if !self.fill().await? {
+            if !self.fill_buffer().await? {
                 return Err(PeerStreamError::Truncated);
             }
             joined.extend_from_slice(&self.buffered.split_to(self.buffered.len().min(bytes - joined.len())));
@@ -160,7 +160,7 @@ mod tests {
             for message in &messages {
                 let halves = message.split_at(message.len() / 2);
                 let chunks = vec![Bytes::copy_from_slice(halves.0), Bytes::copy_from_slice(halves.1)];
-                framed(chunks).iter().for_each(|chunk| wire.extend_from_slice(chunk));
+                with_length_prefix(chunks).iter().for_each(|chunk| wire.extend_from_slice(chunk));
             }
             let mut reader = reader(&wire, step);
             prop_assert_eq!(poll_ready(reader.first_byte()).unwrap(), Some(2));

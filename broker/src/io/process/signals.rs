@@ -64,7 +64,7 @@ pub fn exit(code: i32) -> ! {
 #[derive(Debug)]
 pub(in crate::io) struct SignalBridge {
     /// Completes when the broker must shut down.
-    pub(in crate::io) stop: oneshot::Receiver<()>,
+    pub(in crate::io) stop_receiver: oneshot::Receiver<()>,
     /// Whether the broker is serving. If so, a signal shuts it down gracefully; before that, a signal exits the
     /// process.
     pub(in crate::io) is_serving: Arc<AtomicBool>,
@@ -89,7 +89,7 @@ impl SignalBridge {
     /// # Errors
     /// Fails if the thread cannot be started or a handler cannot be registered.
     pub(in crate::io) fn install() -> io::Result<Self> {
-        let (stop_sender, stop) = oneshot::channel();
+        let (stop_sender, stop_receiver) = oneshot::channel();
         let is_serving = Arc::new(AtomicBool::new(false));
         let hangups = Arc::new(Notify::new());
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
@@ -102,7 +102,7 @@ impl SignalBridge {
         thread.spawn(move || {
             runtime.block_on(listeners.run(stop_sender, &thread_is_serving, &thread_hangups));
         })?;
-        Ok(Self { stop, is_serving, hangups })
+        Ok(Self { stop_receiver, is_serving, hangups })
     }
 }
 
@@ -131,7 +131,7 @@ impl SignalStreams {
                 // The broker is still starting. Reading a long log has no time limit, so ask the service manager for
                 // more time.
                 Err(_) => {
-                    service.extend();
+                    service.extend_startup_timeout();
                     continue;
                 }
             };

@@ -52,7 +52,7 @@ impl NotifySocket {
     /// discards all messages.
     pub(in crate::io) fn from_environment() -> Self {
         let Some(name) = env::var_os("NOTIFY_SOCKET") else { return Self(None) };
-        let opened = open(&name);
+        let opened = open_notify_socket(&name);
         if let Err(error) = &opened {
             tracing::warn!(socket = %name.display(), %error, "cannot connect to the service manager");
         }
@@ -68,13 +68,13 @@ impl NotifySocket {
     }
 
     /// Asks the service manager to extend the startup timeout.
-    pub(in crate::io) fn extend(&self) {
+    pub(in crate::io) fn extend_startup_timeout(&self) {
         self.notify(&format!("EXTEND_TIMEOUT_USEC={}", TIMEOUT_EXTENSION.as_micros()));
     }
 }
 
 /// Opens a socket to this address. A name that starts with `@` denotes an abstract socket instead of a file.
-fn open(name: &OsStr) -> io::Result<(UnixDatagram, SocketAddr)> {
+fn open_notify_socket(name: &OsStr) -> io::Result<(UnixDatagram, SocketAddr)> {
     let address = match name.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(name)?,
@@ -92,7 +92,7 @@ pub(in crate::io) struct ServiceNotifier {
     /// When a new broker started waiting for its first leader.
     leader_wait_start: OnceCell<Instant>,
     is_ready: Cell<bool>,
-    last_extension: Cell<Instant>,
+    last_timeout_extension: Cell<Instant>,
     last_status: RefCell<String>,
     /// The interval between watchdog keep-alives (half the watchdog timeout), and the time of the last one.
     watchdog: Option<(Duration, Cell<Instant>)>,
@@ -101,25 +101,25 @@ pub(in crate::io) struct ServiceNotifier {
 impl ServiceNotifier {
     pub(in crate::io) fn new(socket: NotifySocket) -> Self {
         let now = Instant::now();
-        let watchdog = watchdog().map(|interval| (interval / 2, Cell::new(now)));
+        let watchdog = watchdog_from_environment().map(|interval| (interval / 2, Cell::new(now)));
         let last_status = RefCell::default();
         let started = OnceCell::new();
         Self {
             socket,
             leader_wait_start: started,
             is_ready: Cell::new(false),
-            last_extension: Cell::new(now),
+            last_timeout_extension: Cell::new(now),
             last_status,
             watchdog,
         }
     }
 
     /// Sends the notifications that are due for the broker's status.
-    pub(in crate::io) fn observe(&self, status: &BrokerStatus, readiness: BrokerReadiness) {
+    pub(in crate::io) fn report_status(&self, status: &BrokerStatus, readiness: BrokerReadiness) {
         if self.socket.0.is_none() {
             return;
         }
-        self.set_status(&describe(status, readiness));
+        self.set_status(&status_text(status, readiness));
         if !self.is_ready.get() {
             let is_new = readiness == BrokerReadiness::NoLeader && status.last_index == 0;
             let is_alone =
@@ -128,7 +128,7 @@ impl ServiceNotifier {
                 self.is_ready.set(true);
                 self.socket.notify("READY=1");
             } else {
-                self.extend();
+                self.extend_startup_timeout();
             }
         }
         self.feed_watchdog();
@@ -138,7 +138,7 @@ impl ServiceNotifier {
     pub(in crate::io) fn report_repair(&self, activity: &str) {
         self.set_status(activity);
         if !self.is_ready.get() {
-            self.extend();
+            self.extend_startup_timeout();
         }
         self.feed_watchdog();
     }
@@ -150,10 +150,10 @@ impl ServiceNotifier {
         }
     }
 
-    fn extend(&self) {
-        if self.last_extension.get().elapsed() >= TIMEOUT_EXTENSION_INTERVAL {
-            self.last_extension.set(Instant::now());
-            self.socket.extend();
+    fn extend_startup_timeout(&self) {
+        if self.last_timeout_extension.get().elapsed() >= TIMEOUT_EXTENSION_INTERVAL {
+            self.last_timeout_extension.set(Instant::now());
+            self.socket.extend_startup_timeout();
         }
     }
 
@@ -172,14 +172,14 @@ impl ServiceNotifier {
     }
 }
 
-fn watchdog() -> Option<Duration> {
+fn watchdog_from_environment() -> Option<Duration> {
     let is_ours =
         env::var("WATCHDOG_PID").map_or(Ok(true), |pid| pid.parse().map(|pid: u32| pid == process::id()));
     let micros = env::var("WATCHDOG_USEC").ok()?.parse().ok()?;
     (is_ours == Ok(true)).then_some(Duration::from_micros(micros))
 }
 
-pub(in crate::io) fn describe(status: &BrokerStatus, readiness: BrokerReadiness) -> String {
+pub(in crate::io) fn status_text(status: &BrokerStatus, readiness: BrokerReadiness) -> String {
     match (readiness, status.leader) {
         (BrokerReadiness::Ready, Some(leader)) if leader == status.id => {
             "leader, accepting writes".to_owned()

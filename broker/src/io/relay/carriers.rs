@@ -31,9 +31,9 @@ use tokio_rustls::TlsAcceptor;
 
 use super::{QuicCarrier, RelayContext, tunnel::Tunnels};
 use crate::io::{
-    error_chain::with_causes,
+    error_chain::format_error_chain,
     limits::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, TCP_ACCEPT_BACKOFF, TCP_BIND_BACKOFF},
-    tls::chain_of,
+    tls::certificate_chain_of,
 };
 
 /// The `tracing` target of this module's log lines.
@@ -52,10 +52,10 @@ pub(super) struct AuthenticatedCarrier {
 pub(super) async fn accept(context: RelayContext, mut quic_carriers: mpsc::Receiver<QuicCarrier>) {
     let tunnels = Rc::new(Tunnels::new(context));
     spawn_local(accept_tcp(Rc::clone(&tunnels)));
-    while let Some(QuicCarrier { incoming, handshake }) = quic_carriers.recv().await {
+    while let Some(QuicCarrier { incoming, handshake_guard }) = quic_carriers.recv().await {
         let tunnels = Rc::clone(&tunnels);
         spawn_local(async move {
-            let _handshake = handshake;
+            let _handshake = handshake_guard;
             open_tunnel(&tunnels, incoming.remote_address(), authenticate_quic(&tunnels.context, incoming))
                 .await;
         });
@@ -131,14 +131,14 @@ async fn open_tunnel(
         timeout(HANDSHAKE_TIMEOUT, Box::pin(open)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     if let Err(error) = opened {
         tunnels.context.metrics.rejections.fetch_add(1, Ordering::Relaxed);
-        tracing::info!(%address, error = with_causes(&error), "opened no tunnel for a client");
+        tracing::info!(%address, error = format_error_chain(&error), "opened no tunnel for a client");
     }
 }
 
 async fn authenticate_tcp(context: &RelayContext, stream: TcpStream) -> io::Result<AuthenticatedCarrier> {
     relay::configure_tcp(&stream)?;
     let local_ip = Some(stream.local_addr()?.ip());
-    let acceptor = TlsAcceptor::from(context.tls.borrow().relay());
+    let acceptor = TlsAcceptor::from(context.tls.borrow().relay_config());
     let stream = acceptor.accept(stream).await?;
     let (_, session) = stream.get_ref();
     // Unlike QUIC, TLS over TCP accepts a client that offers no protocol at all.
@@ -151,13 +151,13 @@ async fn authenticate_tcp(context: &RelayContext, stream: TcpStream) -> io::Resu
 
 /// Accepts a QUIC carrier. quinn runs a connection on the runtime that accepts it, which is the relay's.
 async fn authenticate_quic(context: &RelayContext, incoming: Incoming) -> io::Result<AuthenticatedCarrier> {
-    let crypto = QuicServerConfig::try_from(context.tls.borrow().relay());
+    let crypto = QuicServerConfig::try_from(context.tls.borrow().relay_config());
     let mut server = context.server.clone();
     server.crypto = Arc::new(crypto.expect("the provider supports QUIC's initial cipher suite"));
     server
         .transport_config(TunnelLayer::Carrier.transport_config(QuicEndpointRole::Broker, context.settings));
     let connection = incoming.accept_with(Arc::new(server))?.await?;
     let (writer, reader) = connection.accept_bi().await?;
-    let (chain, local_ip) = (chain_of(&connection), connection.local_ip());
+    let (chain, local_ip) = (certificate_chain_of(&connection), connection.local_ip());
     Ok(AuthenticatedCarrier { carrier: Carrier::new(reader, writer), chain, local_ip })
 }

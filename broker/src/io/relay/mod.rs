@@ -57,9 +57,9 @@ pub(super) const LOG_TARGET: &str = carriers::LOG_TARGET;
 #[derive(Debug, Default)]
 pub(super) struct RelayMetrics {
     pub(super) is_listening_on_tcp: AtomicBool,
-    pub(super) tunnels: AtomicU64,
+    pub(super) open_tunnels: AtomicU64,
     /// Bytes of the forwarded datagrams, in both directions.
-    pub(super) bytes: AtomicU64,
+    pub(super) forwarded_bytes: AtomicU64,
     /// Number of carriers that got no tunnel.
     pub(super) rejections: AtomicU64,
 }
@@ -77,7 +77,7 @@ pub(super) struct Relay {
 struct QuicCarrier {
     incoming: Incoming,
     /// Is dropped when the handshake ends.
-    handshake: oneshot::Sender<()>,
+    handshake_guard: oneshot::Sender<()>,
 }
 
 /// What the relay's thread needs from the broker.
@@ -90,7 +90,7 @@ struct RelayContext {
     server: ServerConfig,
     settings: QuicSettings,
     tls: watch::Receiver<Arc<BrokerTlsConfig>>,
-    routes: mpsc::Sender<RouteRequest>,
+    route_requests: mpsc::Sender<RouteRequest>,
     metrics: Arc<RelayMetrics>,
     /// Maximum number of tunnels, and of TCP handshakes, that the open file limit allows.
     sockets_max: usize,
@@ -112,7 +112,7 @@ struct Route {
     /// Maximum number of tunnels of all principals.
     tunnels_max: usize,
     /// Number of those tunnels that this principal must leave to administrators.
-    reserved_tunnels: usize,
+    admin_reserved_tunnels: usize,
     /// Maximum number of tunnels of this principal.
     principal_tunnels_max: usize,
 }
@@ -130,7 +130,7 @@ impl Relay {
     ) -> Result<Self, ServeError> {
         let network = broker.network();
         let (quic_carriers, incoming) = mpsc::channel(HANDSHAKES_MAX);
-        let (routes, requests) = mpsc::channel(HANDSHAKES_MAX);
+        let (route_requests, requests) = mpsc::channel(HANDSHAKES_MAX);
         let (reloaded, tls) = watch::channel(Arc::clone(&network.credentials().tls));
         let files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let context = RelayContext {
@@ -139,7 +139,7 @@ impl Relay {
             server: network.server.clone(),
             settings: network.settings,
             tls,
-            routes,
+            route_requests,
             metrics,
             sockets_max: usize::try_from(files_max / RELAY_FILE_LIMIT_DIVISOR).unwrap_or(usize::MAX),
         };
@@ -172,9 +172,9 @@ pub(super) struct CarrierAcceptor(mpsc::Sender<QuicCarrier>);
 impl CarrierAcceptor {
     /// Passes a carrier to the relay, and waits for the end of its handshake.
     pub(super) async fn accept(&self, incoming: Incoming) {
-        let (handshake, ended) = oneshot::channel();
+        let (handshake_guard, ended) = oneshot::channel();
         // If the relay has stopped, dropping the carrier refuses it.
-        let _stopped = self.0.send(QuicCarrier { incoming, handshake }).await;
+        let _stopped = self.0.send(QuicCarrier { incoming, handshake_guard }).await;
         let _dropped = ended.await;
     }
 }
@@ -208,7 +208,7 @@ async fn serve_relay_thread(
         tokio::select! {
             request = requests.recv() => {
                 let Some(RouteRequest { target, principal, reply }) = request else { return };
-                let _gone = reply.send(route(&broker, &peers, target, &principal));
+                let _gone = reply.send(look_up_route(&broker, &peers, target, &principal));
             }
             Ok(()) = credentials.changed() => {
                 reloaded.send_replace(Arc::clone(&broker.network().credentials().tls));
@@ -218,8 +218,8 @@ async fn serve_relay_thread(
 }
 
 /// Looks up a route. It leads only to this broker, or to an address at which a member has authenticated itself.
-fn route(broker: &Broker, peers: &PeerConnections, target: BrokerId, principal: &str) -> Route {
-    let (members, network) = (broker.hello().members, broker.network());
+fn look_up_route(broker: &Broker, peers: &PeerConnections, target: BrokerId, principal: &str) -> Route {
+    let (members, network) = (broker.server_hello().members, broker.network());
     let destination = if !members.iter().any(|member| member.id == target) {
         Err(RelayRejection::NotAMember)
     } else if target != broker.id() {
@@ -234,7 +234,7 @@ fn route(broker: &Broker, peers: &PeerConnections, target: BrokerId, principal: 
     Route {
         destination,
         tunnels_max: tunnels(network.clients_max + ADMIN_RESERVED_CONNECTIONS),
-        reserved_tunnels: tunnels(reserved),
+        admin_reserved_tunnels: tunnels(reserved),
         principal_tunnels_max: tunnels(quota.unwrap_or(usize::MAX)),
         members,
     }

@@ -33,7 +33,7 @@ use tokio::{net::UdpSocket, sync::oneshot, task::spawn_local, time::timeout};
 
 use super::{RelayContext, Route, RouteRequest, carriers::AuthenticatedCarrier};
 use crate::io::{
-    error_chain::with_causes,
+    error_chain::format_error_chain,
     limits::{REJECTION_TIMEOUT, TUNNEL_IDLE_TIMEOUT},
     tls::certificate::common_name,
 };
@@ -43,7 +43,7 @@ use crate::io::{
 pub(super) struct Tunnels {
     pub(super) context: RelayContext,
     /// The number of tunnels of each principal that has any.
-    by_principal: RefCell<BTreeMap<String, usize>>,
+    count_by_principal: RefCell<BTreeMap<String, usize>>,
 }
 
 /// An admitted tunnel. It counts towards the limits until it is dropped.
@@ -56,7 +56,7 @@ struct Tunnel {
 
 impl Tunnels {
     pub(super) fn new(context: RelayContext) -> Self {
-        Self { context, by_principal: RefCell::default() }
+        Self { context, count_by_principal: RefCell::default() }
     }
 
     /// Responds to the request on a carrier from `client`, and starts a task that forwards its datagrams.
@@ -69,12 +69,12 @@ impl Tunnels {
         AuthenticatedCarrier { mut carrier, chain, local_ip }: AuthenticatedCarrier,
         client: SocketAddr,
     ) -> io::Result<()> {
-        let since = self.context.tls.borrow().time().now();
-        let RelayRequest { broker: target } = carrier.reader.message().await?;
+        let since = self.context.tls.borrow().time_provider().now();
+        let RelayRequest { broker: target } = carrier.reader.read_message().await?;
         let principal = chain.first().and_then(common_name).unwrap_or_default();
         let (reply, route) = oneshot::channel();
         let request = RouteRequest { target, principal: principal.clone(), reply };
-        self.context.routes.send(request).await.map_err(io::Error::other)?;
+        self.context.route_requests.send(request).await.map_err(io::Error::other)?;
         let mut route = route.await.map_err(io::Error::other)?;
         // This broker listens on all addresses. A firewall that admits only brokers would drop packets from 127.0.0.1.
         if let Ok(own) = &mut route.destination
@@ -86,13 +86,13 @@ impl Tunnels {
         let rejection = tunnel.as_ref().err().copied();
         carrier
             .writer
-            .message(&RelayResponse { relay: self.context.id, members: route.members, rejection })
+            .write_message(&RelayResponse { relay: self.context.id, members: route.members, rejection })
             .await?;
         let tunnel = match tunnel {
             Ok(tunnel) => tunnel,
             Err(rejection) => {
                 // Closing a QUIC carrier would discard the response, so let the client close it.
-                let _closed = timeout(REJECTION_TIMEOUT, carrier.reader.datagram()).await;
+                let _closed = timeout(REJECTION_TIMEOUT, carrier.reader.read_datagram()).await;
                 return Err(io::Error::other(format!("cannot relay to broker {target}: {rejection}")));
             }
         };
@@ -101,16 +101,16 @@ impl Tunnels {
             let Err(error) = tokio::select! {
                 result = tunnel.forward_to_member(carrier.reader) => result,
                 result = tunnel.forward_to_client(carrier.writer) => result,
-                result = tunnel.watch_trust(&chain, since) => result,
+                result = tunnel.fail_when_untrusted(&chain, since) => result,
             };
-            tracing::debug!(%client, %target, error = with_causes(&error), "closed a tunnel");
+            tracing::debug!(%client, %target, error = format_error_chain(&error), "closed a tunnel");
         });
         Ok(())
     }
 
     fn admit(self: &Rc<Self>, principal: String, route: &Route) -> Result<Tunnel, RelayRejection> {
-        let (destination, mut by_principal) = (route.destination?, self.by_principal.borrow_mut());
-        if by_principal.values().sum::<usize>() + route.reserved_tunnels
+        let (destination, mut by_principal) = (route.destination?, self.count_by_principal.borrow_mut());
+        if by_principal.values().sum::<usize>() + route.admin_reserved_tunnels
             >= route.tunnels_max.min(self.context.sockets_max)
             || by_principal.get(&principal).copied().unwrap_or(0) >= route.principal_tunnels_max
         {
@@ -121,7 +121,7 @@ impl Tunnels {
             RelayRejection::Unreachable
         })?;
         *by_principal.entry(principal.clone()).or_default() += 1;
-        self.context.metrics.tunnels.fetch_add(1, Ordering::Relaxed);
+        self.context.metrics.open_tunnels.fetch_add(1, Ordering::Relaxed);
         Ok(Tunnel { tunnels: Rc::clone(self), principal, socket })
     }
 }
@@ -129,8 +129,8 @@ impl Tunnels {
 impl Tunnel {
     async fn forward_to_member(&self, mut reader: CarrierReader) -> io::Result<Infallible> {
         loop {
-            let datagram = timeout(TUNNEL_IDLE_TIMEOUT, reader.datagram()).await??;
-            self.count(self.socket.send(datagram).await?);
+            let datagram = timeout(TUNNEL_IDLE_TIMEOUT, reader.read_datagram()).await??;
+            self.record_forwarded_bytes(self.socket.send(datagram).await?);
         }
     }
 
@@ -141,7 +141,7 @@ impl Tunnel {
             let mut length = timeout(TUNNEL_IDLE_TIMEOUT, self.socket.recv(&mut datagram)).await??;
             loop {
                 batch.push(&datagram[..length]);
-                self.count(length);
+                self.record_forwarded_bytes(length);
                 if batch.is_full() {
                     break;
                 }
@@ -155,28 +155,34 @@ impl Tunnel {
     }
 
     /// Fails as soon as the current CAs have not signed the client's certificate, which is validated as of `since`.
-    async fn watch_trust(&self, chain: &[CertificateDer<'_>], since: UnixTime) -> io::Result<Infallible> {
+    async fn fail_when_untrusted(
+        &self,
+        chain: &[CertificateDer<'_>],
+        since: UnixTime,
+    ) -> io::Result<Infallible> {
         let mut tls = self.tunnels.context.tls.clone();
         loop {
             // This also covers a reload during the handshake.
-            tls.borrow_and_update().role(Some(ALPN_CLIENT), chain, since).map_err(io::Error::other)?;
+            tls.borrow_and_update()
+                .connection_role(Some(ALPN_CLIENT), chain, since)
+                .map_err(io::Error::other)?;
             tls.changed().await.map_err(io::Error::other)?;
         }
     }
 
-    fn count(&self, bytes: usize) {
-        self.tunnels.context.metrics.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    fn record_forwarded_bytes(&self, bytes: usize) {
+        self.tunnels.context.metrics.forwarded_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 
 impl Drop for Tunnel {
     fn drop(&mut self) {
-        let mut by_principal = self.tunnels.by_principal.borrow_mut();
+        let mut by_principal = self.tunnels.count_by_principal.borrow_mut();
         match by_principal.get_mut(&self.principal) {
             Some(count) if *count > 1 => *count -= 1,
             _ => _ = by_principal.remove(&self.principal),
         }
-        self.tunnels.context.metrics.tunnels.fetch_sub(1, Ordering::Relaxed);
+        self.tunnels.context.metrics.open_tunnels.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -191,7 +197,7 @@ fn connect(local_address: SocketAddr, member: SocketAddr) -> io::Result<UdpSocke
         });
     }
     source.set_port(0);
-    let socket = quic::socket(source)?;
+    let socket = quic::bind_socket(source)?;
     socket.connect(member)?;
     UdpSocket::from_std(socket)
 }

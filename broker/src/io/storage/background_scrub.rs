@@ -37,19 +37,19 @@ pub(in crate::io) struct ScrubScheduler {
     interval: Duration,
     /// When the next scrub starts. `None` while one is in progress.
     next_scrub_at: Option<Instant>,
-    stop: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     /// The corrupt segments. The broker stops to repair all of them.
     corruptions: Vec<CorruptionDetails>,
 }
 
 impl ScrubScheduler {
     pub(in crate::io) fn start(interval: Duration, on_failure: DiskFailurePolicy) -> io::Result<Self> {
-        let (due, stop) = (Some(Instant::now() + interval / FIRST_SCRUB_DIVISOR), Arc::default());
+        let (due, should_stop) = (Some(Instant::now() + interval / FIRST_SCRUB_DIVISOR), Arc::default());
         Ok(Self {
             scrubber: WorkerThread::start(on_failure)?,
             interval,
             next_scrub_at: due,
-            stop,
+            should_stop,
             corruptions: Vec::new(),
         })
     }
@@ -83,25 +83,29 @@ impl ScrubScheduler {
             }
         }
         if self.next_scrub_at.take_if(|due| *due <= Instant::now()).is_some() {
-            let (interval, stop) = (self.interval, Arc::clone(&self.stop));
-            self.scrubber.submit(ScrubTask { scrub: Mutex::new(core.log().scrub()), interval, stop });
+            let (interval, should_stop) = (self.interval, Arc::clone(&self.should_stop));
+            self.scrubber.submit(ScrubTask {
+                scrubber: Mutex::new(core.log().scrubber()),
+                interval,
+                should_stop,
+            });
         }
     }
 }
 
 impl Drop for ScrubScheduler {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
     }
 }
 
 /// The background task that runs one scrub.
 #[derive(Debug)]
 struct ScrubTask {
-    scrub: Mutex<Scrubber>,
+    scrubber: Mutex<Scrubber>,
     /// The scrub interval. The scrub is paced to finish well within it.
     interval: Duration,
-    stop: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
 }
 
 impl BlockingTask for ScrubTask {
@@ -110,15 +114,16 @@ impl BlockingTask for ScrubTask {
     const IS_LATENCY_SENSITIVE: bool = false;
 
     fn execute(&self) -> Result<Vec<CorruptionDetails>, SyncError> {
-        let mut scrub = self.scrub.lock().expect("a scrub task runs only once");
+        let mut scrub = self.scrubber.lock().expect("a scrub task runs only once");
         let mut corruptions = scrub.check_metadata_files();
-        let required_rate = (2 * scrub.bytes()).checked_div(self.interval.as_secs()).unwrap_or_default();
+        let required_rate =
+            (2 * scrub.total_bytes()).checked_div(self.interval.as_secs()).unwrap_or_default();
         let bytes_per_second = SCRUB_BYTES_PER_SECOND.max(required_rate);
-        while !self.stop.load(Ordering::Relaxed) {
-            let read = match scrub.step() {
+        while !self.should_stop.load(Ordering::Relaxed) {
+            let read = match scrub.scrub_next_chunk() {
                 Ok(Some(read)) => read,
                 Ok(None) => {
-                    tracing::debug!(bytes = scrub.bytes(), "finished scrubbing the log");
+                    tracing::debug!(bytes = scrub.total_bytes(), "finished scrubbing the log");
                     break;
                 }
                 Err(corruption) => {

@@ -32,7 +32,7 @@ use crate::{
     },
     io::{
         DataDirError,
-        error_chain::with_causes,
+        error_chain::format_error_chain,
         host_environment::DiskFailurePolicy,
         worker_thread::{BlockingTask, WorkerThread},
     },
@@ -70,18 +70,18 @@ pub(in crate::io) struct Checkpointer {
     /// The checkpoint that is being written, with its priority.
     in_progress: Option<(CheckpointMark, IoPriority)>,
     /// The sizes of the checkpoints on disk in bytes, newest first. An unknown size is 0.
-    sizes: [u64; CHECKPOINTS_KEPT],
+    checkpoint_sizes_bytes: [u64; CHECKPOINTS_KEPT],
     /// When the last checkpoint succeeded or failed.
-    finished_at: MonotonicTime,
+    last_finished_at: MonotonicTime,
     reserved_bytes: u64,
     /// When the reserve last failed to grow, unless it has been resized since.
     reserve_failed_at: Option<MonotonicTime>,
-    is_busy: bool,
+    is_worker_busy: bool,
     has_restarted: bool,
     /// Whether a checkpoint on disk is corrupt.
-    has_corrupt: bool,
+    has_corrupt_checkpoint: bool,
     /// The error of the last checkpoint, or `None` if it succeeded.
-    pub(in crate::io) error: Option<String>,
+    pub(in crate::io) last_error: Option<String>,
 }
 
 /// The counters of the core at a checkpoint.
@@ -93,7 +93,7 @@ struct CheckpointMark {
 }
 
 impl CheckpointMark {
-    fn of(core: &BrokerCore) -> Self {
+    fn from_core(core: &BrokerCore) -> Self {
         Self {
             index: core.applied_index(),
             log_bytes: core.log().counters().block_bytes,
@@ -111,9 +111,9 @@ pub(in crate::io) struct CheckpointSchedule {
     /// Whether `keep_bytes` is set. Checkpoints then cannot wait for an idle CPU, because the log grows meanwhile.
     pub(in crate::io) has_size_limit: bool,
     pub(in crate::io) newest_index: Index,
-    pub(in crate::io) newest_bytes: u64,
+    pub(in crate::io) newest_checkpoint_bytes: u64,
     /// Whether a checkpoint on disk cannot be read.
-    pub(in crate::io) has_corrupt: bool,
+    pub(in crate::io) has_corrupt_checkpoint: bool,
 }
 
 impl Checkpointer {
@@ -128,23 +128,23 @@ impl Checkpointer {
             bytes_max: schedule.bytes_max,
             newest: CheckpointMark { index: schedule.newest_index, ..CheckpointMark::default() },
             in_progress: None,
-            sizes: [schedule.newest_bytes, 0],
-            finished_at: MonotonicTime(0),
+            checkpoint_sizes_bytes: [schedule.newest_checkpoint_bytes, 0],
+            last_finished_at: MonotonicTime(0),
             reserved_bytes: 0,
             reserve_failed_at: None,
-            is_busy: false,
+            is_worker_busy: false,
             has_restarted: schedule.newest_index > 0,
-            has_corrupt: schedule.has_corrupt,
-            error: None,
+            has_corrupt_checkpoint: schedule.has_corrupt_checkpoint,
+            last_error: None,
         })
     }
 
     /// Returns the size of the newest checkpoint, and its limit.
-    pub(in crate::io) fn usage(&self) -> ResourceUsage {
+    pub(in crate::io) fn size_usage(&self) -> ResourceUsage {
         ResourceUsage {
             of: LimitedResourceKind::CheckpointBytes,
             client: None,
-            count: self.sizes[0],
+            count: self.checkpoint_sizes_bytes[0],
             limit: self.bytes_max,
         }
     }
@@ -152,16 +152,16 @@ impl Checkpointer {
     /// Records that a checkpoint on disk is corrupt. From now on, the log must retain what the remaining checkpoints
     /// need.
     pub(in crate::io) fn handle_corruption(&mut self, core: &mut BrokerCore) {
-        self.has_corrupt = true;
+        self.has_corrupt_checkpoint = true;
         core.invalidate_checkpoints();
     }
 
     /// Returns after how many bytes of log the next checkpoint is due.
     fn interval_bytes(&self, core: &BrokerCore) -> u64 {
         let of_window =
-            core.retention_policy().bytes.map_or(u64::MAX, |bytes| bytes / CHECKPOINTS_PER_WINDOW);
+            core.retention_policy().keep_bytes.map_or(u64::MAX, |bytes| bytes / CHECKPOINTS_PER_WINDOW);
         let interval = of_window.max(core.log().settings().segment_bytes).min(CHECKPOINT_INTERVAL_BYTES);
-        interval.max(self.sizes[0] * LOG_TO_CHECKPOINT_SIZE_RATIO)
+        interval.max(self.checkpoint_sizes_bytes[0] * LOG_TO_CHECKPOINT_SIZE_RATIO)
     }
 
     /// Returns whether clients wait for the space that the next checkpoint frees, or a peer waits for a snapshot.
@@ -170,7 +170,7 @@ impl Checkpointer {
     }
 
     /// Returns whether the broker has just restarted, so that running transfers may not have renewed their holds yet.
-    fn awaits_holds(&self, now: MonotonicTime, core: &BrokerCore) -> bool {
+    fn awaits_hold_renewals(&self, now: MonotonicTime, core: &BrokerCore) -> bool {
         let log = core.log();
         self.has_restarted
             && now < HOLD_GRACE_END
@@ -182,7 +182,7 @@ impl Checkpointer {
     pub(in crate::io) fn poll(&mut self, now: MonotonicTime, core: &mut BrokerCore) {
         let mut has_just_reserved = false;
         while let Some(result) = self.worker.try_next_result() {
-            self.is_busy = false;
+            self.is_worker_busy = false;
             if let Ok(outcome) = result {
                 has_just_reserved = matches!(outcome, CheckpointOutcome::Reserved { .. });
                 self.handle_outcome(now, core, outcome);
@@ -190,20 +190,20 @@ impl Checkpointer {
         }
         if let Some((started, priority)) = &self.in_progress {
             // A throttled checkpoint must not let the log outgrow its size limit.
-            let is_overtaken = core.retention_policy().bytes.is_some()
+            let is_overtaken = core.retention_policy().keep_bytes.is_some()
                 && core.log().counters().block_bytes >= started.log_bytes + self.interval_bytes(core);
             priority.set_high(is_overtaken || self.is_urgent(core));
         }
-        if self.is_busy {
+        if self.is_worker_busy {
             return;
         }
-        let deletion = if self.awaits_holds(now, core) { None } else { core.poll_segment_deletion() };
+        let deletion = if self.awaits_hold_renewals(now, core) { None } else { core.poll_segment_deletion() };
         let task = deletion.map(CheckpointTask::Remove);
         // A reserve that grows with each entry must not keep the thread from writing a checkpoint.
-        let task = task.or_else(|| self.due_reservation(now, core).filter(|_| !has_just_reserved));
+        let task = task.or_else(|| self.due_reserve_resize(now, core).filter(|_| !has_just_reserved));
         if let Some(task) = task.or_else(|| self.due_checkpoint(now, core)) {
             self.worker.submit(task);
-            self.is_busy = true;
+            self.is_worker_busy = true;
         }
     }
 
@@ -212,20 +212,20 @@ impl Checkpointer {
         match outcome {
             CheckpointOutcome::Saved { pins, bytes } => {
                 self.newest = started.expect("a checkpoint was in progress").0;
-                self.sizes = [bytes, self.sizes[0]];
-                self.finished_at = now;
-                self.error = None;
+                self.checkpoint_sizes_bytes = [bytes, self.checkpoint_sizes_bytes[0]];
+                self.last_finished_at = now;
+                self.last_error = None;
                 core.handle_checkpoint(pins);
             }
             CheckpointOutcome::Failed(error) => {
-                if self.error.is_none() {
+                if self.last_error.is_none() {
                     tracing::warn!(
                         error,
                         "cannot write a checkpoint; the next start will replay more of the log"
                     );
                 }
-                self.finished_at = now;
-                self.error = Some(error);
+                self.last_finished_at = now;
+                self.last_error = Some(error);
             }
             CheckpointOutcome::Removed => core.handle_segments_removed(),
             CheckpointOutcome::Reserved { bytes } => {
@@ -234,7 +234,8 @@ impl Checkpointer {
             }
             CheckpointOutcome::NoSpace => self.reserve_failed_at = Some(now),
         }
-        let too_large = (self.sizes[0] >= self.bytes_max).then_some(SegmentResourceKind::Checkpoint);
+        let too_large =
+            (self.checkpoint_sizes_bytes[0] >= self.bytes_max).then_some(SegmentResourceKind::Checkpoint);
         core.set_checkpoint_shortage(
             now,
             self.reserve_failed_at.map(|_| SegmentResourceKind::Disk).or(too_large),
@@ -248,30 +249,32 @@ impl Checkpointer {
 
     /// Returns a task that resizes the reserve, if the state has grown or shrunk. A new checkpoint is written before
     /// the oldest one is deleted. The reserve has a margin of a quarter, because it follows the state with a delay.
-    fn due_reservation(&self, now: MonotonicTime, core: &BrokerCore) -> Option<CheckpointTask> {
-        let next_bytes = self.sizes[0] + self.growth_bytes(core);
-        let needed = next_bytes + self.sizes.iter().map(|size| next_bytes.saturating_sub(*size)).sum::<u64>();
+    fn due_reserve_resize(&self, now: MonotonicTime, core: &BrokerCore) -> Option<CheckpointTask> {
+        let next_bytes = self.checkpoint_sizes_bytes[0] + self.growth_bytes(core);
+        let needed = next_bytes
+            + self.checkpoint_sizes_bytes.iter().map(|size| next_bytes.saturating_sub(*size)).sum::<u64>();
         // A freed segment must have room for a new one, although the checkpoints have taken some of its space.
         let needs_segment = core.log().exhausted_resource().is_some() && !core.log().has_spare();
         let extra_bytes = if needs_segment { 0 } else { RESERVE_STEP_BYTES };
         let bytes = (needed + needed / 4).next_multiple_of(RESERVE_STEP_BYTES) + extra_bytes;
-        let is_due =
-            self.reserve_failed_at.map_or(bytes != self.reserved_bytes, |at| now.since(at) >= RETRY_US);
+        let is_due = self
+            .reserve_failed_at
+            .map_or(bytes != self.reserved_bytes, |at| now.micros_since(at) >= RETRY_US);
         is_due.then(|| CheckpointTask::Reserve { disk: Arc::clone(&self.disk), bytes })
     }
 
     fn is_checkpoint_due(&self, now: MonotonicTime, core: &BrokerCore) -> bool {
-        let idle_us = now.since(self.finished_at);
-        if self.error.is_some() && idle_us < RETRY_US {
+        let idle_us = now.micros_since(self.last_finished_at);
+        if self.last_error.is_some() && idle_us < RETRY_US {
             return false;
         }
-        if self.has_corrupt {
+        if self.has_corrupt_checkpoint {
             return core.is_checkpoint_due(0, 1);
         }
-        let current = CheckpointMark::of(core);
-        let pause_us = self.sizes[0] * PAUSE_US_PER_BYTE;
+        let current = CheckpointMark::from_core(core);
+        let pause_us = self.checkpoint_sizes_bytes[0] * PAUSE_US_PER_BYTE;
         // Only a checkpoint shows whether the state is near its limit, or below it again.
-        let is_size_uncertain = match self.bytes_max.saturating_sub(self.sizes[0]) {
+        let is_size_uncertain = match self.bytes_max.saturating_sub(self.checkpoint_sizes_bytes[0]) {
             0 => idle_us >= pause_us / 16,
             room => self.growth_bytes(core) >= (room / 2).max(self.bytes_max / 16),
         };
@@ -285,18 +288,18 @@ impl Checkpointer {
     }
 
     fn due_checkpoint(&mut self, now: MonotonicTime, core: &mut BrokerCore) -> Option<CheckpointTask> {
-        let state = match self.is_checkpoint_due(now, core).then(|| core.freeze())? {
+        let state = match self.is_checkpoint_due(now, core).then(|| core.capture_state())? {
             Ok(state) => state.into(),
             Err(error) => {
-                self.handle_outcome(now, core, CheckpointOutcome::Failed(with_causes(&error)));
+                self.handle_outcome(now, core, CheckpointOutcome::Failed(format_error_chain(&error)));
                 return None;
             }
         };
         let priority = IoPriority::default();
         priority.set_high(self.is_urgent(core));
-        self.in_progress = Some((CheckpointMark::of(core), priority.clone()));
+        self.in_progress = Some((CheckpointMark::from_core(core), priority.clone()));
         let initial_checkpoint =
-            std::mem::take(&mut self.has_corrupt).then(|| core.initial_checkpoint().into());
+            std::mem::take(&mut self.has_corrupt_checkpoint).then(|| core.initial_checkpoint().into());
         Some(CheckpointTask::Save { state, disk: Arc::clone(&self.disk), priority, initial_checkpoint })
     }
 }
@@ -349,7 +352,10 @@ impl BlockingTask for CheckpointTask {
                     if OsResource::from_error(&error) == Some(OsResource::Disk) {
                         return Ok(CheckpointOutcome::NoSpace);
                     }
-                    tracing::warn!(error = with_causes(&error), "cannot reserve disk space for checkpoints");
+                    tracing::warn!(
+                        error = format_error_chain(&error),
+                        "cannot reserve disk space for checkpoints"
+                    );
                 }
                 return Ok(CheckpointOutcome::Reserved { bytes: *bytes });
             }
@@ -361,21 +367,27 @@ impl BlockingTask for CheckpointTask {
         };
         let save = || -> Result<CheckpointOutcome, SaveCheckpointError> {
             let (pins, bytes) = state.save(disk, priority)?;
-            first.as_ref().map_or(Ok(()), |first| replace_corrupt(disk, state.index(), first))?;
+            first
+                .as_ref()
+                .map_or(Ok(()), |first| replace_corrupt_checkpoints(disk, state.last_index(), first))?;
             Checkpoint::prune(disk, CHECKPOINTS_KEPT)?;
-            tracing::debug!(index = state.index(), bytes, "wrote a checkpoint");
+            tracing::debug!(index = state.last_index(), bytes, "wrote a checkpoint");
             Ok(CheckpointOutcome::Saved { pins, bytes })
         };
-        Ok(save().unwrap_or_else(|error| CheckpointOutcome::Failed(with_causes(&error))))
+        Ok(save().unwrap_or_else(|error| CheckpointOutcome::Failed(format_error_chain(&error))))
     }
 }
 
 /// Deletes unreadable checkpoints, and rewrites the initial checkpoint if it is one of them. The checkpoint at `good`
 /// was just written.
-fn replace_corrupt(disk: &dyn Disk, good: Index, first: &Checkpoint) -> Result<(), CheckpointError> {
+fn replace_corrupt_checkpoints(
+    disk: &dyn Disk,
+    good: Index,
+    first: &Checkpoint,
+) -> Result<(), CheckpointError> {
     for index in Checkpoint::list(disk)?.into_iter().filter(|index| *index != good) {
         let Err(error) = Checkpoint::load(disk, index) else { continue };
-        tracing::warn!(index, error = describe(&error), "replacing a corrupt checkpoint");
+        tracing::warn!(index, error = describe_error(&error), "replacing a corrupt checkpoint");
         match index {
             0 => first.save(disk, &IoPriority::high())?,
             index => Checkpoint::remove(disk, index)?,
@@ -386,20 +398,20 @@ fn replace_corrupt(disk: &dyn Disk, good: Index, first: &Checkpoint) -> Result<(
 
 /// Formats a checkpoint error without its usual advice not to start the broker, because the broker can run without this
 /// checkpoint.
-fn describe(error: &CheckpointError) -> String {
+fn describe_error(error: &CheckpointError) -> String {
     match error {
         CheckpointError::File(MultiSectionFileError::Corrupt(damage)) => damage.to_string(),
-        other => with_causes(other),
+        other => format_error_chain(other),
     }
 }
 
 /// The state that a broker starts from.
 pub(in crate::io) struct LoadedCheckpoint {
-    pub(in crate::io) start: CoreStartupState,
+    pub(in crate::io) startup_state: CoreStartupState,
     /// The size of the checkpoint in bytes.
     pub(in crate::io) bytes: u64,
     /// Whether a newer checkpoint could not be read.
-    pub(in crate::io) has_corrupt: bool,
+    pub(in crate::io) has_corrupt_checkpoint: bool,
 }
 
 /// Loads the newest readable checkpoint in a data directory.
@@ -408,23 +420,23 @@ pub(in crate::io) struct LoadedCheckpoint {
 ///
 /// Fails if no checkpoint can be read.
 pub(in crate::io) fn load_newest(disk: &dyn Disk) -> Result<LoadedCheckpoint, DataDirError> {
-    let mut has_corrupt = false;
+    let mut has_corrupt_checkpoint = false;
     for index in Checkpoint::list(disk)? {
         let read = || -> Result<LoadedCheckpoint, DataDirError> {
             let checkpoint = Checkpoint::load(disk, index)?.ok_or(DataDirError::NoCheckpoint)?;
             Ok(LoadedCheckpoint {
-                start: CoreStartupState::from_checkpoint(&checkpoint)?,
-                bytes: checkpoint.bytes(),
-                has_corrupt,
+                startup_state: CoreStartupState::from_checkpoint(&checkpoint)?,
+                bytes: checkpoint.section_bytes(),
+                has_corrupt_checkpoint,
             })
         };
         match read() {
             Ok(loaded) => return Ok(loaded),
             Err(error) if index > 0 => {
-                has_corrupt = true;
+                has_corrupt_checkpoint = true;
                 let error = match &error {
-                    DataDirError::Checkpoint(error) => describe(error),
-                    other => with_causes(other),
+                    DataDirError::Checkpoint(error) => describe_error(error),
+                    other => format_error_chain(other),
                 };
                 tracing::warn!(
                     index,

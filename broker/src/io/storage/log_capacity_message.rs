@@ -14,9 +14,9 @@ use crate::{config::Config, core::to_protocol_resource};
 const GIB: u64 = 1 << 30;
 
 /// Logs how large the broker's log can grow. Call this before any segment is opened.
-pub(in crate::io) fn log_capacity(config: &Config) {
-    let Some((disk_bytes, free_bytes)) = disk_size(&config.data) else { return };
-    let limit = RemainingOsResources::now().remaining_segments(config.segment_bytes);
+pub(in crate::io) fn report_log_capacity(config: &Config) {
+    let Some((disk_bytes, free_bytes)) = disk_total_and_free_bytes(&config.data) else { return };
+    let limit = RemainingOsResources::measure().remaining_segments(config.segment_bytes);
     match limit.map(|(segments, limiting_resource)| {
         (segments.saturating_mul(config.segment_bytes), to_protocol_resource(limiting_resource))
     }) {
@@ -35,7 +35,7 @@ pub(in crate::io) fn log_capacity(config: &Config) {
 }
 
 /// Returns the total size and the free space of the disk, in bytes.
-fn disk_size(dir: &Path) -> Option<(u64, u64)> {
+fn disk_total_and_free_bytes(dir: &Path) -> Option<(u64, u64)> {
     let bytes = |disk: &StatVfs, blocks: u64| blocks.saturating_mul(disk.f_frsize);
     statvfs(dir).ok().map(|disk| (bytes(&disk, disk.f_blocks), bytes(&disk, disk.f_bavail)))
 }

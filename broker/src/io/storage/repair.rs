@@ -48,7 +48,7 @@ use crate::{
     core::{CoreStartupState, DataLossEstimate, HaltReason, VoteRecovery},
     io::{
         DataDirError, ServeError,
-        error_chain::with_causes,
+        error_chain::format_error_chain,
         host_environment::HostEnvironment,
         limits::{REOPEN_BACKOFF, REOPEN_TIMEOUT},
         monitor::MonitorHandle,
@@ -176,19 +176,20 @@ pub(in crate::io) async fn repair(
     detection: FaultDetection,
 ) -> Result<(), RepairFailure> {
     let StartupResources { disk, identity, checkpoint: start, pins, credentials, endpoint_config, socket } =
-        prepare(config, host, bound).await?;
-    let start = start.map(|newest| newest.start).ok();
+        acquire_repair_resources(config, host, bound).await?;
+    let start = start.map(|newest| newest.startup_state).ok();
     let known_peers = pins.peers().collect();
-    let network = startup::network(config, host, socket, endpoint_config, credentials).map_err(Box::new)?;
+    let network =
+        startup::create_endpoint(config, host, socket, endpoint_config, credentials).map_err(Box::new)?;
     let recovering = RecoveringBroker::new(Arc::clone(&disk), &identity, network, pins).map_err(Box::new)?;
     if let Some(start) = &start {
         recovering.add_members(start.state().members().iter().map(|entry| &entry.member));
     }
     let settings = startup::log_settings(config, &*disk);
-    let local = LocalLog { disk, identity, settings };
+    let local_log = LocalLog { disk, identity, settings };
     let repairer = Repairer {
-        recovering: Rc::clone(&recovering),
-        local,
+        broker: Rc::clone(&recovering),
+        local_log,
         checkpoint: start.into(),
         known_peers,
         has_fetched_checkpoint: Cell::new(false),
@@ -197,7 +198,7 @@ pub(in crate::io) async fn repair(
         Box::pin(repairer.run(fault, detection, |activity| RepairRetries::new(monitor, host, activity)));
     let result = tokio::select! {
         result = run => result,
-        () = recovering.removed.notified() => Err(RepairFailure::Removed),
+        () = recovering.removal_signal.notified() => Err(RepairFailure::Removed),
     };
     recovering.close().await;
     result
@@ -205,15 +206,15 @@ pub(in crate::io) async fn repair(
 
 /// Acquires all startup resources except the log. Retries while this process is still releasing them from its previous
 /// run of the broker.
-async fn prepare(
+async fn acquire_repair_resources(
     config: &Config,
     host: &dyn HostEnvironment,
     bound: &BoundSocket,
 ) -> Result<StartupResources, Box<ServeError>> {
     let until = Instant::now() + REOPEN_TIMEOUT;
     loop {
-        match startup::prepare(config, host, bound) {
-            Err(error) if error.is_in_use() && Instant::now() < until => sleep(REOPEN_BACKOFF).await,
+        match startup::acquire_resources(config, host, bound) {
+            Err(error) if error.is_resource_in_use() && Instant::now() < until => sleep(REOPEN_BACKOFF).await,
             prepared => return prepared.map_err(Box::new),
         }
     }
@@ -221,22 +222,22 @@ async fn prepare(
 
 /// Writes a checkpoint of a core that has halted because of a corrupt segment. The repair then knows which entries the
 /// state still needs, and the restart reads only the newest segment.
-pub(in crate::io) async fn save_state(broker: &Broker) {
+pub(in crate::io) async fn checkpoint_halted_core(broker: &Broker) {
     let state = {
         let core = broker.core();
-        (1..=core.log().durable()).contains(&core.applied_index()).then(|| core.freeze())
+        (1..=core.log().durable_index()).contains(&core.applied_index()).then(|| core.capture_state())
     };
     let Some(Ok(state)) = state else { return };
     let disk = broker.disk();
     if let Err(error) = run_blocking(move || state.save(&*disk, &IoPriority::high())).await {
-        tracing::warn!(error = with_causes(&error), "cannot write a checkpoint before the repair");
+        tracing::warn!(error = format_error_chain(&error), "cannot write a checkpoint before the repair");
     }
 }
 
 /// Runs the repairs of one broker, using the data that it still has.
 pub(super) struct Repairer {
-    pub(super) recovering: Rc<RecoveringBroker>,
-    pub(super) local: LocalLog,
+    pub(super) broker: Rc<RecoveringBroker>,
+    pub(super) local_log: LocalLog,
     /// The newest readable checkpoint.
     pub(super) checkpoint: RefCell<Option<CoreStartupState>>,
     /// All peers that this broker has ever connected to.
@@ -255,23 +256,23 @@ pub(super) struct LocalLog {
 
 impl Repairer {
     /// Runs a blocking function on the data directory, on another thread.
-    pub(super) async fn on_disk<T: Send + 'static>(
+    pub(super) async fn run_disk_task<T: Send + 'static>(
         &self,
         work: impl FnOnce(LocalLog) -> T + Send + 'static,
     ) -> T {
-        let local = self.local.clone();
+        let local = self.local_log.clone();
         run_blocking(move || work(local)).await
     }
 
     /// Loads the newest checkpoint again, after the repair has replaced it.
     pub(super) async fn reload_checkpoint(&self) {
-        let newest = self.on_disk(|local| checkpoints::load_newest(&*local.disk).ok()).await;
-        self.checkpoint.replace(newest.map(|newest| newest.start));
+        let newest = self.run_disk_task(|local| checkpoints::load_newest(&*local.disk).ok()).await;
+        self.checkpoint.replace(newest.map(|newest| newest.startup_state));
     }
 
     /// Returns whether this broker is the only member.
-    pub(super) fn is_alone(&self) -> bool {
-        self.checkpoint.borrow().is_some() && self.recovering.peers().is_empty()
+    pub(super) fn is_sole_member(&self) -> bool {
+        self.checkpoint.borrow().is_some() && self.broker.peers().is_empty()
     }
 
     async fn run<'a>(
@@ -281,7 +282,7 @@ impl Repairer {
         retries: impl Fn(&str) -> RepairRetries<'a>,
     ) -> Result<(), RepairFailure> {
         if detection == FaultDetection::WhileServing {
-            self.on_disk(|local| remove_spare_segments(&*local.disk)).await?;
+            self.run_disk_task(|local| remove_spare_segments(&*local.disk)).await?;
         }
         match fault {
             RepairableFault::Vote(_, lost_vote) => {
@@ -295,7 +296,7 @@ impl Repairer {
             RepairableFault::Behind(leader) => {
                 self.fetch_leader_snapshot(*leader, &mut retries("fetching a snapshot from the leader")).await
             }
-            _ if self.is_alone() => Err(RepairFailure::NoPeers),
+            _ if self.is_sole_member() => Err(RepairFailure::NoPeers),
             RepairableFault::LostTail(_) => {
                 self.recover_tail(&mut retries("recovering the lost tail of its log")).await
             }

@@ -29,7 +29,7 @@ use crate::{
     core::{PEER_VERSIONS, PeerHello, RaftStateReport, SnapshotReport},
     io::{
         ServeError,
-        error_chain::with_causes,
+        error_chain::format_error_chain,
         host_environment::HostEnvironment,
         limits::{
             REPAIR_BACKOFF, REPAIR_LOG_INTERVAL, REPAIR_RESPONSE_TIMEOUT, SNAPSHOT_LOG_INTERVAL,
@@ -43,7 +43,7 @@ use crate::{
         },
         shared_broker_state::BrokerEndpoint,
         startup,
-        tls::{ConnectionRole, chain_of, protocol_of},
+        tls::{ConnectionRole, alpn_protocol_of, certificate_chain_of},
     },
 };
 
@@ -60,7 +60,7 @@ pub(in crate::io) struct RecoveringBroker {
     /// The report that all peers get periodically while this broker is fetching a snapshot.
     pub(super) snapshot_report: Cell<Option<SnapshotReport>>,
     /// Notified when a peer reports that this broker was removed from the cluster.
-    pub(super) removed: Notify,
+    pub(super) removal_signal: Notify,
 }
 
 /// The link to one peer, and its open connection, if any.
@@ -68,7 +68,7 @@ struct RepairConnection {
     link: PeerLink,
     connection: Mutex<Option<Connection>>,
     /// Whether a snapshot report to this peer is in flight.
-    is_reporting: Cell<bool>,
+    is_report_in_flight: Cell<bool>,
 }
 
 impl LocalPeer for RecoveringBroker {
@@ -77,7 +77,7 @@ impl LocalPeer for RecoveringBroker {
     }
 
     fn check_pin(&self, peer: BrokerId, incarnation: Incarnation) -> Result<(), IncarnationPinError> {
-        self.pins.borrow_mut().check(peer, incarnation)
+        self.pins.borrow_mut().check_or_pin(peer, incarnation)
     }
 
     fn raft_state_report(&self) -> Option<RaftStateReport> {
@@ -98,17 +98,17 @@ impl RecoveringBroker {
         pins: IncarnationPins,
     ) -> Result<Rc<Self>, ServeError> {
         let hello = PeerHello {
-            versions: PEER_VERSIONS,
+            protocol_versions: PEER_VERSIONS,
             cluster: ClusterId(identity.cluster),
             timeline: Timeline(identity.timeline),
             broker: BrokerId(identity.broker),
             incarnation: Incarnation(
                 identity.incarnation.expect("the incarnation is generated before the log is first opened"),
             ),
-            boot_id: u64::from_le_bytes(startup::random()?),
-            level: FEATURE_LEVEL,
+            boot_id: u64::from_le_bytes(startup::random_bytes()?),
+            feature_level: FEATURE_LEVEL,
             first_index: 0,
-            last: (0, 0, 0),
+            last_entry: (0, 0, 0),
         };
         let (pins, raft_state, peer_connections) = (pins.into(), RefCell::default(), RefCell::default());
         let recovering = Rc::new(Self {
@@ -119,7 +119,7 @@ impl RecoveringBroker {
             raft_state,
             peer_connections,
             snapshot_report: Cell::new(None),
-            removed: Notify::new(),
+            removal_signal: Notify::new(),
         });
         spawn_local(send_snapshot_reports(Rc::clone(&recovering)));
         spawn_local(listen(Rc::clone(&recovering)));
@@ -172,16 +172,16 @@ impl RecoveringBroker {
             return Ok(open.clone());
         }
         let dialled = state.link.dial(&self.network, &self.network.credentials()).await;
-        let connection = dialled.map_err(|error| with_causes(&error))?;
+        let connection = dialled.map_err(|error| format_error_chain(&error))?;
         let handshake = handshake::initiate(self, peer, &connection).await;
         self.check_removal(&connection);
-        handshake.map_err(|error| with_causes(&error))?;
+        handshake.map_err(|error| format_error_chain(&error))?;
         Ok(current.insert(connection).clone())
     }
 
     fn check_removal(&self, connection: &Connection) {
         if is_closed_as_removed(connection) {
-            self.removed.notify_one();
+            self.removal_signal.notify_one();
         }
     }
 
@@ -206,7 +206,7 @@ impl RepairConnection {
         Rc::new(Self {
             link: PeerLink::new(peer, address),
             connection: Mutex::default(),
-            is_reporting: Cell::new(false),
+            is_report_in_flight: Cell::new(false),
         })
     }
 }
@@ -217,7 +217,7 @@ async fn send_snapshot_reports(recovering: Rc<RecoveringBroker>) {
         sleep(SNAPSHOT_REPORT_INTERVAL).await;
         let Some(report) = recovering.snapshot_report.get() else { continue };
         let peers = recovering.peer_connections.borrow().clone();
-        for (peer, state) in peers.into_iter().filter(|(_, state)| !state.is_reporting.replace(true)) {
+        for (peer, state) in peers.into_iter().filter(|(_, state)| !state.is_report_in_flight.replace(true)) {
             let recovering = Rc::clone(&recovering);
             spawn_local(async move {
                 let send = async |connection: &Connection| {
@@ -225,7 +225,7 @@ async fn send_snapshot_reports(recovering: Rc<RecoveringBroker>) {
                 };
                 // The next report replaces a lost one.
                 let _lost = recovering.request(peer, async |connection| Ok(send(connection).await)).await;
-                state.is_reporting.set(false);
+                state.is_report_in_flight.set(false);
             });
         }
     }
@@ -234,7 +234,7 @@ async fn send_snapshot_reports(recovering: Rc<RecoveringBroker>) {
 /// Serves the repair requests of peers that are also repairing themselves. Rejects clients.
 async fn listen(recovering: Rc<RecoveringBroker>) {
     while let Some(incoming) = recovering.network.endpoint.accept().await {
-        if TunnelLayer::of(&incoming) == Some(TunnelLayer::Carrier) {
+        if TunnelLayer::from_incoming(&incoming) == Some(TunnelLayer::Carrier) {
             incoming.refuse();
             continue;
         }
@@ -246,8 +246,12 @@ async fn listen(recovering: Rc<RecoveringBroker>) {
                 return;
             };
             let credentials = recovering.network.credentials();
-            let now = credentials.tls.time().now();
-            match credentials.tls.role(protocol_of(&connection).as_deref(), &chain_of(&connection), now) {
+            let now = credentials.tls.time_provider().now();
+            match credentials.tls.connection_role(
+                alpn_protocol_of(&connection).as_deref(),
+                &certificate_chain_of(&connection),
+                now,
+            ) {
                 Ok(ConnectionRole::Peer(peer)) => {
                     match handshake::accept(&*recovering, peer, &connection).await {
                         Ok(boot_id) => {
@@ -255,13 +259,13 @@ async fn listen(recovering: Rc<RecoveringBroker>) {
                             let disk = Arc::clone(&recovering.disk);
                             repair_requests::serve(recovering, disk, peer, connection).await;
                         }
-                        Err(error) => error.close_code().close(&connection, &with_causes(&error)),
+                        Err(error) => error.close_code().close(&connection, &format_error_chain(&error)),
                     }
                 }
                 Ok(ConnectionRole::Client) => {
                     CloseCode::Stopping.close(&connection, "this broker is repairing itself");
                 }
-                Err(error) => CloseCode::WrongRole.close(&connection, &with_causes(&error)),
+                Err(error) => CloseCode::WrongRole.close(&connection, &format_error_chain(&error)),
             }
         });
     }
@@ -273,7 +277,7 @@ pub(in crate::io) struct RepairRetries<'a> {
     monitor: &'a MonitorHandle,
     host: &'a dyn HostEnvironment,
     /// A description of the repair, such as "repairing its log".
-    activity: String,
+    repair_description: String,
     last_logged: Option<(Instant, Vec<BrokerId>)>,
     progress_logged_at: Option<Instant>,
 }
@@ -282,12 +286,12 @@ impl<'a> RepairRetries<'a> {
     pub(in crate::io) fn new(
         monitor: &'a MonitorHandle,
         host: &'a dyn HostEnvironment,
-        activity: impl Into<String>,
+        repair_description: impl Into<String>,
     ) -> Self {
-        let activity = activity.into();
-        monitor.set_activity(&activity);
-        host.report_repair(&activity);
-        Self { monitor, host, activity, last_logged: None, progress_logged_at: None }
+        let repair_description = repair_description.into();
+        monitor.set_activity(&repair_description);
+        host.report_repair(&repair_description);
+        Self { monitor, host, repair_description, last_logged: None, progress_logged_at: None }
     }
 
     /// Reports the progress of a snapshot transfer from the broker `source`.
@@ -302,7 +306,7 @@ impl<'a> RepairRetries<'a> {
     }
 
     /// Reports the peers that did not respond, each with the reason, and sleeps before the next attempt.
-    pub(in crate::io) async fn wait(&mut self, missing: &BTreeMap<BrokerId, String>) {
+    pub(in crate::io) async fn report_and_back_off(&mut self, missing: &BTreeMap<BrokerId, String>) {
         let names: Vec<String> = missing.keys().map(ToString::to_string).collect();
         let waiting_for = match names.as_slice() {
             [] => "any other broker".to_owned(),
@@ -316,11 +320,11 @@ impl<'a> RepairRetries<'a> {
             tracing::warn!(
                 why = reason.join("; "),
                 "this broker is {}, and waiting for {waiting_for}",
-                self.activity
+                self.repair_description
             );
             self.last_logged = Some((Instant::now(), ids));
         }
-        let text = format!("{}, and waiting for {waiting_for}", self.activity);
+        let text = format!("{}, and waiting for {waiting_for}", self.repair_description);
         self.monitor.set_activity(&text);
         self.host.report_repair(&text);
         sleep(REPAIR_BACKOFF).await;

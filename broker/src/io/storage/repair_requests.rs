@@ -30,11 +30,11 @@ use tokio::{task::spawn_blocking, time::timeout};
 use crate::{
     core::{PEER_MESSAGE_BYTES_MAX, RaftStateReport, SnapshotReport, applied_state::snapshot::Snapshot},
     io::{
-        error_chain::with_causes,
+        error_chain::format_error_chain,
         limits::{REPAIR_RESPONSE_BYTES, REPAIR_RESPONSE_TIMEOUT, REPAIR_STATE_BYTES_MAX},
         peers::{
             handshake::LocalPeer,
-            stream_framing::{MessageReader, framed},
+            stream_framing::{MessageReader, with_length_prefix},
         },
     },
 };
@@ -61,14 +61,14 @@ struct CheckpointHeader {
 }
 
 fn position_to_tuple(position: EntryId) -> (Index, Term, u32) {
-    (position.index, position.term, position.chain)
+    (position.index, position.term, position.chained_crc)
 }
 
-fn position_from_tuple((index, term, chain): (Index, Term, u32)) -> EntryId {
-    EntryId { index, term, chain }
+fn position_from_tuple((index, term, chained_crc): (Index, Term, u32)) -> EntryId {
+    EntryId { index, term, chained_crc }
 }
 
-fn invalid<E>(_: E) -> io::Error {
+fn invalid_data_error<E>(_: E) -> io::Error {
     io::ErrorKind::InvalidData.into()
 }
 
@@ -96,7 +96,7 @@ pub(in crate::io) async fn fetch_entries(
 }
 
 /// Fetches the peer's newest checkpoint, if it has a readable one. The peer writes a new one for the next request if
-/// necessary to supersede `log_end`. `missing` is an entry that no peer has supplied: see [`Snapshot::newest_without`].
+/// necessary to supersede `log_end`. `missing` is an entry that no peer has supplied: see [`Snapshot::load_newest_without_entry`].
 pub(in crate::io) async fn fetch_checkpoint(
     connection: &Connection,
     log_end: Option<LogEnd>,
@@ -105,15 +105,19 @@ pub(in crate::io) async fn fetch_checkpoint(
     let request = RepairRequest::Checkpoint { log_end: log_end.map(|end| (end.index, end.term)), missing };
     let mut frames = send_request(connection, request, REPAIR_STATE_BYTES_MAX).await?.into_iter();
     let Some(head) = frames.next() else { return Ok(None) };
-    let CheckpointHeader { index, before } = postcard::from_bytes(&head).map_err(invalid)?;
+    let CheckpointHeader { index, before } = postcard::from_bytes(&head).map_err(invalid_data_error)?;
     let content: Vec<Bytes> = frames.collect();
-    Ok(Some(Snapshot { index, prev_entry: position_from_tuple(before), content: content.concat().into() }))
+    Ok(Some(Snapshot {
+        last_index: index,
+        prev_entry: position_from_tuple(before),
+        checkpoint_data: content.concat().into(),
+    }))
 }
 
 /// Fetches the peer's term, and the members that it knows.
-pub(in crate::io) async fn fetch_term(connection: &Connection) -> io::Result<Option<RaftStateReport>> {
+pub(in crate::io) async fn fetch_raft_state(connection: &Connection) -> io::Result<Option<RaftStateReport>> {
     let frames = send_request(connection, RepairRequest::RecoveryState, PEER_MESSAGE_BYTES_MAX).await?;
-    frames.first().map(|frame| postcard::from_bytes(frame).map_err(invalid)).transpose()
+    frames.first().map(|frame| postcard::from_bytes(frame).map_err(invalid_data_error)).transpose()
 }
 
 /// Reports the progress of this broker's snapshot transfer.
@@ -132,7 +136,7 @@ async fn send_request(
     let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
     let (mut send, recv) =
         timeout(REPAIR_RESPONSE_TIMEOUT, connection.open_bi()).await.map_err(timed_out)??;
-    let request = postcard::to_stdvec(&request).map_err(invalid)?;
+    let request = postcard::to_stdvec(&request).map_err(invalid_data_error)?;
     send.write_all(&request).await?;
     send.finish().map_err(io::Error::other)?;
     let (mut frames, mut bytes) = (Vec::new(), 0);
@@ -157,13 +161,13 @@ pub(in crate::io) async fn serve(
 ) {
     let mut reader = None;
     while let Ok((send, recv)) = connection.accept_bi().await {
-        if let Err(error) = serve_one(&*broker, Arc::clone(&disk), peer, &mut reader, send, recv).await {
-            tracing::debug!(error = with_causes(&error), "cannot serve a repair request");
+        if let Err(error) = serve_request(&*broker, Arc::clone(&disk), peer, &mut reader, send, recv).await {
+            tracing::debug!(error = format_error_chain(&error), "cannot serve a repair request");
         }
     }
 }
 
-async fn serve_one(
+async fn serve_request(
     broker: &dyn LocalPeer,
     disk: Arc<dyn Disk>,
     peer: BrokerId,
@@ -172,10 +176,10 @@ async fn serve_one(
     mut recv: RecvStream,
 ) -> io::Result<()> {
     let request = recv.read_to_end(REQUEST_BYTES_MAX).await.map_err(io::Error::other)?;
-    match postcard::from_bytes(&request).map_err(invalid)? {
+    match postcard::from_bytes(&request).map_err(invalid_data_error)? {
         RepairRequest::Entries { after, until } => {
             let after = position_from_tuple(after);
-            let previous = reader.take().filter(|reader| reader.position() == after);
+            let previous = reader.take().filter(|reader| reader.prev_entry() == after);
             let listed = Arc::clone(&disk);
             let current = match previous {
                 Some(previous) => previous,
@@ -188,27 +192,27 @@ async fn serve_one(
             *reader = None;
             broker.handle_snapshot_request(
                 peer,
-                log_end.map(|(index, term)| LogEnd { index, term, commit: 0 }),
+                log_end.map(|(index, term)| LogEnd { index, term, commit_index: 0 }),
             );
-            let load = move || Snapshot::newest_without(&*disk, missing.unwrap_or(0));
+            let load = move || Snapshot::load_newest_without_entry(&*disk, missing.unwrap_or(0));
             if let Some(snapshot) = spawn_blocking(load).await?? {
                 let head = CheckpointHeader {
-                    index: snapshot.index,
+                    index: snapshot.last_index,
                     before: position_to_tuple(snapshot.prev_entry),
                 };
-                let mut rest = snapshot.content;
-                let head = postcard::to_stdvec(&head).map_err(invalid)?.into();
-                send.write_all_chunks(&mut framed(vec![head])).await?;
+                let mut rest = snapshot.checkpoint_data;
+                let head = postcard::to_stdvec(&head).map_err(invalid_data_error)?.into();
+                send.write_all_chunks(&mut with_length_prefix(vec![head])).await?;
                 while !rest.is_empty() {
                     let chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
-                    send.write_all_chunks(&mut framed(vec![chunk])).await?;
+                    send.write_all_chunks(&mut with_length_prefix(vec![chunk])).await?;
                 }
             }
         }
         RepairRequest::RecoveryState => {
             if let Some(raft_state) = broker.raft_state_report() {
-                let raft_state = postcard::to_stdvec(&raft_state).map_err(invalid)?.into();
-                send.write_all_chunks(&mut framed(vec![raft_state])).await?;
+                let raft_state = postcard::to_stdvec(&raft_state).map_err(invalid_data_error)?.into();
+                send.write_all_chunks(&mut with_length_prefix(vec![raft_state])).await?;
             }
         }
     }
@@ -234,7 +238,9 @@ async fn send_entries(
         // One buffer for the whole chunk, because QUIC searches its unacknowledged buffers for each packet.
         let mut chunk = BytesMut::with_capacity(entries.iter().map(Entry::encoded_bytes).sum());
         for entry in entries {
-            chunk.put_u32_le(u32::try_from(ENTRY_HEADER_BYTES + entry.data.len()).map_err(invalid)?);
+            chunk.put_u32_le(
+                u32::try_from(ENTRY_HEADER_BYTES + entry.data.len()).map_err(invalid_data_error)?,
+            );
             chunk.put_u64_le(entry.term);
             chunk.put_u8(entry.kind as u8);
             chunk.put_slice(&entry.data);

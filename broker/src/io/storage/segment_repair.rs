@@ -33,9 +33,9 @@ pub(super) enum RepairOutcome {
 pub(super) struct UnfilledGap {
     gap: MissingEntryRange,
     /// The entry that no peer has supplied.
-    pub(super) missing: Index,
+    pub(super) missing_index: Index,
     /// The peers that may still be able to help, each with the reason why it has not.
-    awaited: BTreeMap<BrokerId, String>,
+    awaited_peers: BTreeMap<BrokerId, String>,
 }
 
 impl Repairer {
@@ -49,7 +49,7 @@ impl Repairer {
         let mut files: BTreeSet<_> = corruptions.iter().map(|corruption| corruption.file.clone()).collect();
         // Several segments are corrupt. Search the whole log, because each restart would find only one more.
         if detection == FaultDetection::AfterRepair
-            && let Ok(inspection) = self.on_disk(|local| inspect(&*local.disk)).await
+            && let Ok(inspection) = self.run_disk_task(|local| inspect(&*local.disk)).await
         {
             // An inspection may report the trimmed start of a corrupt log as missing.
             let trimmed = self.last_trimmed_segment().await;
@@ -64,7 +64,7 @@ impl Repairer {
                     files.retain(|file| Some(file) > trimmed.as_ref());
                 }
                 Ok(RepairOutcome::Replaced) => break,
-                Err(RepairFailure::Repair(RepairError::UnknownRange { .. })) if self.is_alone() => {
+                Err(RepairFailure::Repair(RepairError::UnknownRange { .. })) if self.is_sole_member() => {
                     return Err(RepairFailure::NoPeers);
                 }
                 // The next startup recovers the log from this segment on.
@@ -83,7 +83,7 @@ impl Repairer {
     }
 
     async fn last_trimmed_segment(&self) -> Option<String> {
-        self.on_disk(|local| RepairPlan::segment_before(&*local.disk).ok().flatten()).await
+        self.run_disk_task(|local| RepairPlan::segment_before_first(&*local.disk).ok().flatten()).await
     }
 
     /// Repairs the segment `file`, or removes it if the cluster no longer needs its corrupt entries.
@@ -93,8 +93,8 @@ impl Repairer {
         retries: &mut RepairRetries<'_>,
     ) -> Result<RepairOutcome, RepairFailure> {
         let start = self.checkpoint.borrow().as_ref().map(|start| start.entry_before_segment(file));
-        let start = start.unwrap_or_else(|| EntryId::start(&self.local.identity.cluster));
-        let mut plan = self.plan(start, file.to_owned()).await?;
+        let start = start.unwrap_or_else(|| EntryId::before_first_entry(&self.local_log.identity.cluster));
+        let mut plan = self.plan_segment_repair(start, file.to_owned()).await?;
         let mut adopted = None;
         let entries = loop {
             let mut unfilled = match self.fetch_gaps(plan.gaps()).await {
@@ -109,30 +109,37 @@ impl Repairer {
                 }
                 Some((_, peer, snapshot)) => match self.replace_log(peer, snapshot, retries).await? {
                     Ok(()) => return Ok(RepairOutcome::Replaced),
-                    Err(reason) => _ = unfilled.awaited.insert(peer, reason.to_string()),
+                    Err(reason) => _ = unfilled.awaited_peers.insert(peer, reason.to_string()),
                 },
-                None if unfilled.awaited.is_empty() => return Err(self.describe_loss(&plan, unfilled.gap)),
+                None if unfilled.awaited_peers.is_empty() => {
+                    return Err(self.describe_loss(&plan, unfilled.gap));
+                }
                 None => {}
             }
-            retries.wait(&unfilled.awaited).await;
+            retries.report_and_back_off(&unfilled.awaited_peers).await;
         };
         let Some(snapshot) = adopted else {
-            return self.write(plan, entries).await.map(|()| RepairOutcome::Rewritten);
+            return self.execute_plan(plan, entries).await.map(|()| RepairOutcome::Rewritten);
         };
         let first = snapshot.prev_entry.index + 1;
         tracing::warn!(target: LOG_TARGET, first, "the corrupt entries are no longer needed; trimming the log");
-        self.on_disk(move |local| snapshot.adopt_checkpoint(&*local.disk, &local.identity)).await?;
-        self.write(plan, entries).await?;
+        self.run_disk_task(move |local| snapshot.adopt_checkpoint(&*local.disk, &local.identity)).await?;
+        self.execute_plan(plan, entries).await?;
         self.reload_checkpoint().await;
         Ok(RepairOutcome::Trimmed)
     }
 
     /// Plans the repair of the segment `file`. If the file is missing, its entries are assumed to follow `start`.
-    pub(super) async fn plan(&self, start: EntryId, file: String) -> Result<RepairPlan, RepairFailure> {
-        let plan =
-            self.on_disk(move |local| RepairPlan::plan(&*local.disk, &local.identity, start, &file)).await?;
+    pub(super) async fn plan_segment_repair(
+        &self,
+        start: EntryId,
+        file: String,
+    ) -> Result<RepairPlan, RepairFailure> {
+        let plan = self
+            .run_disk_task(move |local| RepairPlan::for_segment(&*local.disk, &local.identity, start, &file))
+            .await?;
         if !plan.is_end_known() {
-            if self.is_alone() {
+            if self.is_sole_member() {
                 return Err(RepairFailure::NoPeers);
             }
             self.mark_tail_lost().await?;
@@ -140,7 +147,7 @@ impl Repairer {
         for gap in plan.gaps() {
             tracing::warn!(
                 target: LOG_TARGET,
-                file = plan.file(),
+                file = plan.file_name(),
                 first = gap.prev_entry.index + 1,
                 last = gap.last_entry.index,
                 "entries are corrupt; fetching them from the other brokers"
@@ -150,9 +157,14 @@ impl Repairer {
     }
 
     /// Executes a plan. `entries` fill its gaps.
-    pub(super) async fn write(&self, plan: RepairPlan, entries: Vec<Entry>) -> Result<(), RepairFailure> {
-        let file = plan.file();
-        let fetched = self.on_disk(move |local| plan.write(&*local.disk, &mut entries.into_iter())).await?;
+    pub(super) async fn execute_plan(
+        &self,
+        plan: RepairPlan,
+        entries: Vec<Entry>,
+    ) -> Result<(), RepairFailure> {
+        let file = plan.file_name();
+        let fetched =
+            self.run_disk_task(move |local| plan.execute(&*local.disk, &mut entries.into_iter())).await?;
         tracing::warn!(target: LOG_TARGET, file, fetched, "repaired the log");
         Ok(())
     }
@@ -162,18 +174,18 @@ impl Repairer {
         &self,
         unfilled: &mut UnfilledGap,
     ) -> Result<Option<(RepairFallback, BrokerId, Snapshot)>, RepairFailure> {
-        let missing = unfilled.missing;
+        let missing = unfilled.missing_index;
         let evaluate = |snapshot: Snapshot| {
-            self.on_disk(move |local| snapshot.repair_fallback(&*local.disk, &local.identity, missing))
+            self.run_disk_task(move |local| snapshot.repair_fallback(&*local.disk, &local.identity, missing))
         };
-        if let Ok(Some(own)) = self.on_disk(|local| Snapshot::newest(&*local.disk)).await
+        if let Ok(Some(own)) = self.run_disk_task(|local| Snapshot::load_newest(&*local.disk)).await
             && missing <= own.prev_entry.index
             && evaluate(own.clone()).await? == Some(RepairFallback::TrimLog)
         {
-            return Ok(Some((RepairFallback::TrimLog, BrokerId(self.local.identity.broker), own)));
+            return Ok(Some((RepairFallback::TrimLog, BrokerId(self.local_log.identity.broker), own)));
         }
-        let mut peers = self.recovering.peers();
-        peers.retain(|peer| !unfilled.awaited.contains_key(peer));
+        let mut peers = self.broker.peers();
+        peers.retain(|peer| !unfilled.awaited_peers.contains_key(peer));
         for peer in peers {
             let reason = match self.fetch_checkpoint(peer, Some(missing)).await? {
                 Ok(snapshot) => match evaluate(snapshot.clone()).await? {
@@ -186,21 +198,27 @@ impl Repairer {
                 Err(FetchFailure::NoCheckpoint) => continue,
                 Err(reason) => reason.to_string(),
             };
-            unfilled.awaited.insert(peer, reason);
+            unfilled.awaited_peers.insert(peer, reason);
         }
         Ok(None)
     }
 
     fn describe_loss(&self, plan: &RepairPlan, gap: MissingEntryRange) -> RepairFailure {
-        if self.is_alone() {
+        if self.is_sole_member() {
             return RepairFailure::NoPeers;
         }
         let first = gap.prev_entry.index + 1;
         let last = gap.last_entry.index;
         let checkpoint = self.checkpoint.borrow();
-        let loss =
-            checkpoint.as_ref().map(|start| DataLossEstimate::estimate(start, first, last, plan.salvaged()));
-        RepairFailure::EntriesLost { file: plan.file(), first, last, loss: loss.unwrap_or_default().into() }
+        let loss = checkpoint
+            .as_ref()
+            .map(|start| DataLossEstimate::estimate(start, first, last, plan.salvaged_entries()));
+        RepairFailure::EntriesLost {
+            file: plan.file_name(),
+            first,
+            last,
+            loss: loss.unwrap_or_default().into(),
+        }
     }
 
     /// Fetches the entries of all gaps, in order.
@@ -217,17 +235,19 @@ impl Repairer {
 
     /// Fetches the entries of a gap. Each peer continues where the previous one had no intact copy.
     async fn fetch_gap(&self, gap: MissingEntryRange) -> Result<Vec<Entry>, UnfilledGap> {
-        let mut peers = self.recovering.peers();
-        let mut unfilled = UnfilledGap { gap, missing: gap.prev_entry.index + 1, awaited: BTreeMap::new() };
+        let mut peers = self.broker.peers();
+        let mut unfilled =
+            UnfilledGap { gap, missing_index: gap.prev_entry.index + 1, awaited_peers: BTreeMap::new() };
         // A peer may supply entries that a later leader has replaced, so each peer gets to be the first.
         for _ in 0..peers.len() {
             let mut entries = Vec::new();
             let mut rest = gap;
             while rest.prev_entry.index < gap.last_entry.index {
-                let Some(next) = self.fetch_from_any(&peers, rest, &mut unfilled.awaited).await else {
+                let Some(next) = self.fetch_from_any_peer(&peers, rest, &mut unfilled.awaited_peers).await
+                else {
                     break;
                 };
-                rest.prev_entry = next.iter().fold(rest.prev_entry, EntryId::advance);
+                rest.prev_entry = next.iter().fold(rest.prev_entry, EntryId::successor);
                 entries.extend(next);
             }
             if rest.prev_entry.is_same_entry(gap.last_entry) {
@@ -236,14 +256,14 @@ impl Repairer {
             if entries.is_empty() {
                 break;
             }
-            unfilled.missing = gap.last_entry.index.min(rest.prev_entry.index + 1);
+            unfilled.missing_index = gap.last_entry.index.min(rest.prev_entry.index + 1);
             peers.rotate_left(1);
         }
         Err(unfilled)
     }
 
     /// Returns the first entries of `gap` from the first peer that has them. Skips and records unreachable peers.
-    async fn fetch_from_any(
+    async fn fetch_from_any_peer(
         &self,
         peers: &[BrokerId],
         gap: MissingEntryRange,
@@ -268,7 +288,7 @@ impl Repairer {
         peer: BrokerId,
         gap: MissingEntryRange,
     ) -> Result<Vec<Entry>, String> {
-        self.recovering
+        self.broker
             .request(peer, async |connection| repair_requests::fetch_entries(connection, gap).await)
             .await
     }

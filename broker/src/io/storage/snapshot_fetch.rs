@@ -44,7 +44,7 @@ impl Repairer {
         retries: &mut RepairRetries<'_>,
     ) -> Result<(), RepairFailure> {
         loop {
-            let peers = self.recovering.peers();
+            let peers = self.broker.peers();
             let mut awaited = BTreeMap::new();
             for peer in &peers {
                 match self.fetch_snapshot(*peer, retries).await? {
@@ -56,7 +56,7 @@ impl Repairer {
             if awaited.is_empty() && !peers.is_empty() {
                 return Err(RepairFailure::NoCheckpoint);
             }
-            retries.wait(&awaited).await;
+            retries.report_and_back_off(&awaited).await;
         }
     }
 
@@ -79,16 +79,16 @@ impl Repairer {
                 );
                 break;
             }
-            retries.wait(&BTreeMap::from([(leader, reason.to_string())])).await;
+            retries.report_and_back_off(&BTreeMap::from([(leader, reason.to_string())])).await;
         }
         Ok(())
     }
 
     /// Completes the transfer that a restart has interrupted.
     pub(super) async fn resume_snapshot(&self, retries: &mut RepairRetries<'_>) -> Result<(), RepairFailure> {
-        let resume =
-            self.on_disk(|local| SnapshotReceiver::resume(&local.disk, &local.identity, local.settings));
-        let step = self.while_reporting(None, resume).await?;
+        let resume = self
+            .run_disk_task(|local| SnapshotReceiver::resume(&local.disk, &local.identity, local.settings));
+        let step = self.with_snapshot_reports(None, resume).await?;
         if let SnapshotInstallStep::Receive(receiver) = &step {
             tracing::warn!(target: LOG_TARGET, "resuming the snapshot transfer at {}", receiver.progress());
         }
@@ -108,12 +108,15 @@ impl Repairer {
         loop {
             let copy = snapshot.clone();
             let install =
-                self.on_disk(move |local| copy.install(&local.disk, &local.identity, local.settings));
-            let file = match self.while_reporting(Some(peer), install).await? {
+                self.run_disk_task(move |local| copy.install(&local.disk, &local.identity, local.settings));
+            let file = match self.with_snapshot_reports(Some(peer), install).await? {
                 SnapshotInstallStep::Backfill { file } => file,
                 step => return self.continue_install(peer, step, retries).await,
             };
-            match self.while_reporting(Some(peer), self.backfill(snapshot.prev_entry, file)).await {
+            match self
+                .with_snapshot_reports(Some(peer), self.backfill_segment(snapshot.prev_entry, file))
+                .await
+            {
                 Ok(Ok(())) => {}
                 // The missing entries do not fit into one segment.
                 Err(RepairFailure::Repair(RepairError::UnknownRange { .. })) => {
@@ -125,11 +128,13 @@ impl Repairer {
     }
 
     /// Writes the entries from `start` up to the local log into the new segment `file`.
-    async fn backfill(&self, start: EntryId, file: String) -> FetchResult<()> {
-        let plan = self.plan(start, file).await?;
+    async fn backfill_segment(&self, start: EntryId, file: String) -> FetchResult<()> {
+        let plan = self.plan_segment_repair(start, file).await?;
         match self.fetch_gaps(plan.gaps()).await {
-            Ok(entries) => self.write(plan, entries).await.map(Ok),
-            Err(gap) => Ok(Err(FetchFailure::Transient(format!("it does not have entry {}", gap.missing)))),
+            Ok(entries) => self.execute_plan(plan, entries).await.map(Ok),
+            Err(gap) => {
+                Ok(Err(FetchFailure::Transient(format!("it does not have entry {}", gap.missing_index))))
+            }
         }
     }
 
@@ -149,9 +154,9 @@ impl Repairer {
         peer: BrokerId,
         snapshot: Snapshot,
     ) -> Result<SnapshotInstallStep, RepairFailure> {
-        let replace =
-            self.on_disk(move |local| snapshot.replace_log(&local.disk, &local.identity, local.settings));
-        Ok(self.while_reporting(Some(peer), replace).await?)
+        let replace = self
+            .run_disk_task(move |local| snapshot.replace_log(&local.disk, &local.identity, local.settings));
+        Ok(self.with_snapshot_reports(Some(peer), replace).await?)
     }
 
     /// Continues an installation after its first step. Gives up only if the broker still has its own log.
@@ -161,7 +166,8 @@ impl Repairer {
         step: SnapshotInstallStep,
         retries: &mut RepairRetries<'_>,
     ) -> FetchResult<()> {
-        let is_discarded = self.on_disk(|local| snapshot_install::is_log_discarded(&*local.disk)).await?;
+        let is_discarded =
+            self.run_disk_task(|local| snapshot_install::is_log_discarded(&*local.disk)).await?;
         match step {
             SnapshotInstallStep::Unusable(reason) if !is_discarded => {
                 Ok(Err(FetchFailure::Transient(reason)))
@@ -178,15 +184,15 @@ impl Repairer {
     ) -> FetchResult<Snapshot> {
         // Ask for a later checkpoint only if the first was not sufficient, because an earlier one may let the log stay.
         let end = match self.has_fetched_checkpoint.get() {
-            true => self.on_disk(|local| acknowledged_end(&*local.disk, &local.identity)).await?,
+            true => self.run_disk_task(|local| acknowledged_end(&*local.disk, &local.identity)).await?,
             false => None,
         };
-        let request = self.recovering.request(peer, async |connection| {
+        let request = self.broker.request(peer, async |connection| {
             repair_requests::fetch_checkpoint(connection, end, missing).await
         });
-        let response = self.while_reporting(Some(peer), request).await.map_err(FetchFailure::Transient);
+        let response = self.with_snapshot_reports(Some(peer), request).await.map_err(FetchFailure::Transient);
         let snapshot = response.and_then(|snapshot| snapshot.ok_or(FetchFailure::NoCheckpoint));
-        if let Ok(Snapshot { index, .. }) = snapshot {
+        if let Ok(Snapshot { last_index: index, .. }) = snapshot {
             self.has_fetched_checkpoint.set(true);
             tracing::info!(target: LOG_TARGET, index, from = %peer, "fetched a checkpoint from another broker");
         }
@@ -194,11 +200,11 @@ impl Repairer {
     }
 
     /// Runs a step that precedes the transfer of entries. Meanwhile, the source and the leader renew their holds.
-    async fn while_reporting<T>(&self, source: Option<BrokerId>, step: impl Future<Output = T>) -> T {
+    async fn with_snapshot_reports<T>(&self, source: Option<BrokerId>, step: impl Future<Output = T>) -> T {
         let report = SnapshotReport { source, next_index: 0, progress: SnapshotProgress::default() };
-        self.recovering.snapshot_report.set(Some(report));
+        self.broker.snapshot_report.set(Some(report));
         let result = step.await;
-        self.recovering.snapshot_report.set(None);
+        self.broker.snapshot_report.set(None);
         result
     }
 
@@ -211,12 +217,12 @@ impl Repairer {
     ) -> Result<(), RepairFailure> {
         let mut progressed_at = Instant::now();
         loop {
-            let mut peers = self.recovering.peers();
+            let mut peers = self.broker.peers();
             peers.sort_by_key(|peer| Some(*peer) != source);
             let mut awaited = BTreeMap::new();
             for peer in &peers {
                 let before = next_index(&step);
-                step = self.receive(*peer, step, &mut awaited, retries).await?;
+                step = self.receive_entries(*peer, step, &mut awaited, retries).await?;
                 if next_index(&step) != before {
                     source = Some(*peer);
                     progressed_at = Instant::now();
@@ -225,7 +231,7 @@ impl Repairer {
             if matches!(step, SnapshotInstallStep::Done) {
                 break;
             }
-            self.recovering.snapshot_report.set(None);
+            self.broker.snapshot_report.set(None);
             if matches!(step, SnapshotInstallStep::DiskFull) {
                 tracing::error!(
                     target: LOG_TARGET,
@@ -236,28 +242,28 @@ impl Repairer {
                 step = SnapshotInstallStep::Unusable("its snapshot did not fit on the disk".into());
             }
             if let (Some(source), SnapshotInstallStep::Unusable(reason)) = (source, &step) {
-                retries.wait(&BTreeMap::from([(source, reason.clone())])).await;
+                retries.report_and_back_off(&BTreeMap::from([(source, reason.clone())])).await;
             }
             // After a restart, any of the unreachable peers may have been the source.
             let may_resume = source.map_or(!awaited.is_empty(), |source| awaited.contains_key(&source));
             if (!may_resume || progressed_at.elapsed() >= SNAPSHOT_RESUME_TIMEOUT)
-                && let Some(peer) = self.start_over(peers, &mut step, &mut awaited).await?
+                && let Some(peer) = self.restart_transfer(peers, &mut step, &mut awaited).await?
             {
                 source = Some(peer);
                 continue;
             }
-            retries.wait(&awaited).await;
+            retries.report_and_back_off(&awaited).await;
         }
-        self.on_disk(|local| snapshot_install::finish(&local.disk)).await?;
+        self.run_disk_task(|local| snapshot_install::finish(&local.disk)).await?;
         self.reload_checkpoint().await;
-        self.recovering.snapshot_report.set(None);
+        self.broker.snapshot_report.set(None);
         tracing::warn!(target: LOG_TARGET, "installed the checkpoint");
         Ok(())
     }
 
     /// Replaces the transfer in `step` with a new one from the first peer that has a usable snapshot. Returns that
     /// peer.
-    async fn start_over(
+    async fn restart_transfer(
         &self,
         mut peers: Vec<BrokerId>,
         step: &mut SnapshotInstallStep,
@@ -283,7 +289,7 @@ impl Repairer {
 
     /// Receives entries from one peer for as long as it supplies them, and fetches each response while the previous one
     /// is written. Adds the peer to `unreachable` if it does not respond.
-    async fn receive(
+    async fn receive_entries(
         &self,
         peer: BrokerId,
         mut step: SnapshotInstallStep,
@@ -292,15 +298,15 @@ impl Repairer {
     ) -> Result<SnapshotInstallStep, RepairFailure> {
         let mut entries = Vec::new();
         while let SnapshotInstallStep::Receive(receiver) = step {
-            let MissingEntryRange { prev_entry, last_entry } = receiver.missing();
+            let MissingEntryRange { prev_entry, last_entry } = receiver.missing_entries();
             let progress = receiver.progress();
             let report = SnapshotReport { source: Some(peer), next_index: prev_entry.index + 1, progress };
-            self.recovering.snapshot_report.set(Some(report));
+            self.broker.snapshot_report.set(Some(report));
             if !entries.is_empty() {
                 retries.report_progress(peer, progress);
             }
             let rest = MissingEntryRange {
-                prev_entry: entries.iter().fold(prev_entry, EntryId::advance),
+                prev_entry: entries.iter().fold(prev_entry, EntryId::successor),
                 last_entry,
             };
             let fetch = async {
@@ -326,7 +332,7 @@ impl Repairer {
 /// Returns the next entry of a transfer that is in progress.
 fn next_index(step: &SnapshotInstallStep) -> Option<Index> {
     match step {
-        SnapshotInstallStep::Receive(receiver) => Some(receiver.missing().prev_entry.index + 1),
+        SnapshotInstallStep::Receive(receiver) => Some(receiver.missing_entries().prev_entry.index + 1),
         _ => None,
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use sequor_protocol::BrokerId;
 use sequor_wal::{
-    EntryId, LogRestorer, MissingEntryRange, OpenError, RepairError, SyncError, Vote, mark_end_lost,
+    EntryId, LogRestorer, MissingEntryRange, OpenError, RepairError, SyncError, Vote, mark_log_end_lost,
 };
 
 use super::{
@@ -17,16 +17,16 @@ use crate::core::{CoreStartupState, VoteRecovery};
 
 impl Repairer {
     pub(super) async fn mark_tail_lost(&self) -> Result<(), RepairFailure> {
-        Ok(self.on_disk(|local| mark_end_lost(&*local.disk)).await?)
+        Ok(self.run_disk_task(|local| mark_log_end_lost(&*local.disk)).await?)
     }
 
     /// Waits for a response from every member that may know how this broker has voted.
     async fn collect_terms(&self, lost_vote: &mut VoteRecovery, retries: &mut RepairRetries<'_>) {
         loop {
-            self.recovering.add_members(lost_vote.members());
+            self.broker.add_members(lost_vote.members());
             let mut unreachable = BTreeMap::new();
             for peer in lost_vote.missing_reports() {
-                match self.recovering.request(peer, repair_requests::fetch_term).await {
+                match self.broker.request(peer, repair_requests::fetch_raft_state).await {
                     Ok(Some(report)) => lost_vote.record_report(peer, report),
                     Ok(None) => _ = unreachable.insert(peer, "it is starting or repairing itself".to_owned()),
                     Err(reason) => _ = unreachable.insert(peer, reason),
@@ -37,7 +37,7 @@ impl Repairer {
                 return;
             }
             if !unreachable.is_empty() {
-                retries.wait(&unreachable).await;
+                retries.report_and_back_off(&unreachable).await;
             }
         }
     }
@@ -48,21 +48,21 @@ impl Repairer {
         lost_vote: VoteRecovery,
         retries: &mut RepairRetries<'_>,
     ) -> Result<(), RepairFailure> {
-        self.recovering.set_recovery_state(lost_vote.own_report());
+        self.broker.set_recovery_state(lost_vote.own_report());
         let mut lost_vote = lost_vote.with_known_peers(self.known_peers.clone());
         self.collect_terms(&mut lost_vote, retries).await;
-        if lost_vote.is_behind() {
+        if lost_vote.is_log_behind() {
             // The lost vote file was the only record of which segment is the newest, so the tail of the log may be lost
             // too. Catch up from the peers before voting again.
-            return self.catch_up(retries).await;
+            return self.catch_up_log(retries).await;
         }
-        let vote = lost_vote.vote().expect("all members have responded");
+        let vote = lost_vote.safe_vote().expect("all members have responded");
         let incarnation = self
-            .local
+            .local_log
             .identity
             .incarnation
             .expect("the incarnation is generated before the log is first opened");
-        self.on_disk(move |local| vote.create(&*local.disk, incarnation)).await?;
+        self.run_disk_task(move |local| vote.create(&*local.disk, incarnation)).await?;
         tracing::warn!(target: LOG_TARGET,
             term = vote.term,
             "all members have reported their terms; this broker votes only in later terms"
@@ -73,25 +73,25 @@ impl Repairer {
     /// Recovers the lost tail of the log.
     pub(super) async fn recover_tail(&self, retries: &mut RepairRetries<'_>) -> Result<(), RepairFailure> {
         self.mark_tail_lost().await?;
-        self.catch_up(retries).await
+        self.catch_up_log(retries).await
     }
 
     /// Makes the log at least as up-to-date as that of every other member. Only then may this broker vote and
     /// acknowledge entries again.
-    async fn catch_up(&self, retries: &mut RepairRetries<'_>) -> Result<(), RepairFailure> {
+    async fn catch_up_log(&self, retries: &mut RepairRetries<'_>) -> Result<(), RepairFailure> {
         let start = self.checkpoint.borrow().clone().ok_or(RepairFailure::NoPeers)?;
         loop {
-            let mut lost_vote = VoteRecovery::from_state(BrokerId(self.local.identity.broker), &start)
+            let mut lost_vote = VoteRecovery::from_state(BrokerId(self.local_log.identity.broker), &start)
                 .with_known_peers(self.known_peers.clone());
             self.collect_terms(&mut lost_vote, retries).await;
             let (peer, end) = lost_vote.most_up_to_date_log().ok_or(RepairFailure::NoPeers)?;
-            let truncated = self.open_truncated(retries).await?;
+            let truncated = self.open_truncated_log(retries).await?;
             let reason = match self.extend_log(truncated, peer, end).await? {
                 Ok(truncated) => {
-                    let vote = lost_vote.vote().expect("all members have responded");
-                    let vote = Vote { term: vote.term.max(truncated.latest_term()), ..vote };
-                    let identity = self.local.identity.clone();
-                    let last = truncated.last().index;
+                    let vote = lost_vote.safe_vote().expect("all members have responded");
+                    let vote = Vote { term: vote.term.max(truncated.highest_durable_term()), ..vote };
+                    let identity = self.local_log.identity.clone();
+                    let last = truncated.last_entry_id().index;
                     run_blocking(move || truncated.finish(&identity, vote)).await?;
                     tracing::warn!(target: LOG_TARGET, last, term = vote.term, "recovered the tail of the log");
                     return Ok(());
@@ -103,21 +103,26 @@ impl Repairer {
             if let Err(reason) = self.fetch_snapshot(peer, retries).await? {
                 missing.insert(peer, reason.to_string());
             }
-            retries.wait(&missing).await;
+            retries.report_and_back_off(&missing).await;
         }
     }
 
     /// Opens what is left of the log. Deletes unreadable segments at its end.
-    async fn open_truncated(&self, retries: &mut RepairRetries<'_>) -> Result<LogRestorer, RepairFailure> {
+    async fn open_truncated_log(
+        &self,
+        retries: &mut RepairRetries<'_>,
+    ) -> Result<LogRestorer, RepairFailure> {
         let mut last_repaired = None;
         loop {
             // A log without entries continues from its checkpoint, if that needs none.
-            let needs_no_log =
-                |start: &&CoreStartupState| start.log_requirements().first_needed_index() > start.index();
+            let needs_no_log = |start: &&CoreStartupState| {
+                start.log_requirements().first_needed_index() > start.last_index()
+            };
             let start =
-                self.checkpoint.borrow().as_ref().filter(needs_no_log).map(CoreStartupState::position);
-            let start = start.unwrap_or_else(|| EntryId::start(&self.local.identity.cluster));
-            let opened = self.on_disk(move |local| {
+                self.checkpoint.borrow().as_ref().filter(needs_no_log).map(CoreStartupState::last_entry);
+            let start =
+                start.unwrap_or_else(|| EntryId::before_first_entry(&self.local_log.identity.cluster));
+            let opened = self.run_disk_task(move |local| {
                 LogRestorer::open_after(start, local.disk, &local.identity, local.settings)
             });
             let file = match opened.await {
@@ -133,7 +138,8 @@ impl Repairer {
                         file,
                         "the log is unreadable from this file on; fetching the rest from the other brokers"
                     );
-                    self.on_disk(move |local| LogRestorer::delete_segments_from(&*local.disk, &file)).await?;
+                    self.run_disk_task(move |local| LogRestorer::delete_segments_from(&*local.disk, &file))
+                        .await?;
                 }
                 result => _ = result?,
             }
@@ -149,10 +155,11 @@ impl Repairer {
         end: EntryId,
     ) -> Result<Result<LogRestorer, String>, RepairFailure> {
         let is_enough = |last: EntryId| (last.term, last.index) >= (end.term, end.index);
-        if is_enough(truncated.last()) {
+        if is_enough(truncated.last_entry_id()) {
             return Ok(Ok(truncated));
         }
-        let mut last = truncated.committed().map_err(OpenError::from).map_err(RepairError::from)?;
+        let mut last =
+            truncated.last_committed_entry().map_err(OpenError::from).map_err(RepairError::from)?;
         while !is_enough(last) {
             let gap = MissingEntryRange { prev_entry: last, last_entry: end };
             let entries = match self.fetch_entries(peer, gap).await {

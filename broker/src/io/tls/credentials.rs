@@ -36,12 +36,12 @@ use tokio::{
 };
 
 use super::{
-    BrokerTlsConfig, CertFingerprint, TlsError, TlsMaterial, cert_validation_time::ClusterTimeProvider,
-    certificate, chain_of, protocol_of,
+    BrokerTlsConfig, CertFingerprint, TlsError, TlsMaterial, alpn_protocol_of,
+    cert_validation_time::ClusterTimeProvider, certificate, certificate_chain_of,
 };
 use crate::{
     config::{Config, TlsFiles},
-    io::{error_chain::with_causes, limits::CREDENTIALS_POLL_INTERVAL},
+    io::{error_chain::format_error_chain, limits::CREDENTIALS_POLL_INTERVAL},
 };
 
 /// The contents of the four TLS files; `None` for a file that cannot be read.
@@ -81,7 +81,7 @@ impl CredentialSource {
         Self { files: config.tls.clone(), cluster, broker_id: own, time: ClusterTimeProvider::default() }
     }
 
-    fn contents(&self) -> TlsFileContents {
+    fn read_files(&self) -> TlsFileContents {
         let TlsFiles { ca_peers, ca_clients, cert, key } = &self.files;
         [ca_peers, ca_clients, cert, key].map(|path| fs::read(path).ok())
     }
@@ -94,13 +94,13 @@ impl CredentialSource {
     pub(in crate::io) fn load(&self) -> Result<Credentials, TlsError> {
         // Capture the file contents before loading them. If a file changes in between, the next poll sees the
         // difference and reloads.
-        let contents = self.contents();
+        let contents = self.read_files();
         let material = TlsMaterial::load(&self.files)?;
-        let certificates = certificate::expiries(&material);
-        let own = CertFingerprint::of(&material.chain[0]);
+        let certificates = certificate::certificate_expiries(&material);
+        let own = CertFingerprint::from_certificate(&material.chain[0]);
         let ca_counts = (material.ca_peers.len(), material.ca_clients.len());
         let tls = BrokerTlsConfig::new(material, self.cluster, self.broker_id, self.time.clone())?;
-        let links = ClientConfig::new(tls.outgoing());
+        let links = ClientConfig::new(tls.outgoing_config());
         let (source, reload_failed) = (self.clone(), Cell::new(false));
         Ok(Credentials {
             tls: Arc::new(tls),
@@ -145,7 +145,7 @@ pub(in crate::io) async fn reload_on_change(in_use: watch::Sender<Rc<Credentials
     loop {
         let is_forced = timeout(CREDENTIALS_POLL_INTERVAL, reload.notified()).await.is_ok();
         let files = source.clone();
-        let found = spawn_blocking(move || files.contents()).await.expect("reading a file does not panic");
+        let found = spawn_blocking(move || files.read_files()).await.expect("reading a file does not panic");
         // Several files are not replaced atomically, so wait until they stop changing.
         let is_stable = is_forced || found == last;
         last = found;
@@ -168,7 +168,7 @@ pub(in crate::io) async fn reload_on_change(in_use: watch::Sender<Rc<Credentials
             Err(error) => {
                 in_use.borrow().reload_failed.set(true);
                 tracing::warn!(
-                    error = with_causes(&error),
+                    error = format_error_chain(&error),
                     "cannot use the new certificates; keeping the old ones"
                 );
             }
@@ -189,12 +189,14 @@ pub(in crate::io) async fn close_when_untrusted(
             Ok(()) = changes.changed() => {}
         }
         let current = Rc::clone(&changes.borrow_and_update());
-        if let Err(error) =
-            current.tls.role(protocol_of(&connection).as_deref(), &chain_of(&connection), since)
-        {
-            tracing::warn!(address = %connection.remote_address(), error = with_causes(&error),
+        if let Err(error) = current.tls.connection_role(
+            alpn_protocol_of(&connection).as_deref(),
+            &certificate_chain_of(&connection),
+            since,
+        ) {
+            tracing::warn!(address = %connection.remote_address(), error = format_error_chain(&error),
                 "closing a connection whose certificate is no longer trusted");
-            return CloseCode::WrongRole.close(&connection, &with_causes(&error));
+            return CloseCode::WrongRole.close(&connection, &format_error_chain(&error));
         }
     }
 }

@@ -16,7 +16,7 @@
 //! accepted, because a new broker does not know the current members until it has read the log.
 //!
 //! TLS chooses its verifier before it knows the ALPN protocol, so the handshake accepts a certificate from either CA.
-//! Then [`BrokerTlsConfig::role`] verifies the certificate against the CA for the requested role. The broker reads
+//! Then [`BrokerTlsConfig::connection_role`] verifies the certificate against the CA for the requested role. The broker reads
 //! nothing from the connection until this check succeeds. An outgoing peer connection is also checked in two steps: the
 //! name `broker-<id>.sequor` in the handshake, and the cluster name afterwards.
 //!
@@ -64,13 +64,13 @@ pub enum ConnectionRole {
 /// allow only TLS 1.3, resume no sessions, and accept no early data.
 #[derive(Debug)]
 pub struct BrokerTlsConfig {
-    server: Arc<ServerConfig>,
-    relay: Arc<ServerConfig>,
-    outgoing: Arc<ClientConfig>,
-    clients: Arc<dyn ClientCertVerifier>,
-    peers: Arc<dyn ClientCertVerifier>,
-    names: BrokerNameVerifier,
-    time: ClusterTimeProvider,
+    server_config: Arc<ServerConfig>,
+    relay_config: Arc<ServerConfig>,
+    outgoing_config: Arc<ClientConfig>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
+    peer_verifier: Arc<dyn ClientCertVerifier>,
+    name_verifier: BrokerNameVerifier,
+    time_provider: ClusterTimeProvider,
 }
 
 /// Checks the DNS names in broker certificates: one name that all brokers of a cluster share, and one per broker.
@@ -211,9 +211,9 @@ impl TlsMaterial {
     /// file contains no certificate.
     pub fn load(files: &TlsFiles) -> Result<Self, TlsError> {
         Ok(Self {
-            ca_peers: certificates("the peer CA", &files.ca_peers)?,
-            ca_clients: certificates("the client CA", &files.ca_clients)?,
-            chain: certificates("this broker's certificate", &files.cert)?,
+            ca_peers: load_certificates("the peer CA", &files.ca_peers)?,
+            ca_clients: load_certificates("the client CA", &files.ca_clients)?,
+            chain: load_certificates("this broker's certificate", &files.cert)?,
             key: PrivateKeyDer::from_pem_file(&files.key).map_err(|source| TlsError::Pem {
                 what: "this broker's private key",
                 path: files.key.clone(),
@@ -236,57 +236,69 @@ impl BrokerTlsConfig {
         material: TlsMaterial,
         cluster: ClusterId,
         own: BrokerId,
-        time: ClusterTimeProvider,
+        time_provider: ClusterTimeProvider,
     ) -> Result<Self, TlsError> {
         let provider = crypto::provider();
-        let names = BrokerNameVerifier { cluster: name(cluster_name(cluster)) };
-        let peer_roots = roots(&material.ca_peers)?;
-        let client_roots = roots(&material.ca_clients)?;
+        let name_verifier = BrokerNameVerifier { cluster: to_server_name(cluster_name(cluster)) };
+        let peer_roots = build_root_store(&material.ca_peers)?;
+        let client_roots = build_root_store(&material.ca_clients)?;
         let mut all_roots = peer_roots.clone();
         all_roots.extend(client_roots.roots.iter().cloned());
-        let either = verifier("tls.ca_peers and tls.ca_clients", all_roots, &provider)?;
-        let peers = verifier("tls.ca_peers", peer_roots.clone(), &provider)?;
+        let either = build_verifier("tls.ca_peers and tls.ca_clients", all_roots, &provider)?;
+        let peer_verifier = build_verifier("tls.ca_peers", peer_roots.clone(), &provider)?;
         // Fail early: otherwise every peer would reject this broker for as long as it runs.
-        let verified = verify_peer(&*peers, &names, &material.chain, time.now())
+        let verified = verify_peer(&*peer_verifier, &name_verifier, &material.chain, time_provider.now())
             .and_then(|found| expect_broker(own, found));
         verified.map_err(|source| match source.certificate_problem() {
             Some(flaw) => TlsError::Unusable { flaw, source: Box::new(source) },
             None => TlsError::IdentityMismatch { broker: own, cluster, source: Box::new(source) },
         })?;
-        let clients = verifier("tls.ca_clients", client_roots, &provider)?;
+        let client_verifier = build_verifier("tls.ca_clients", client_roots, &provider)?;
         Ok(Self {
-            server: server_config(&material, either, &[ALPN_PEER, ALPN_CLIENT], &provider, &time)?,
-            relay: server_config(&material, Arc::clone(&clients), &[ALPN_RELAY], &provider, &time)?,
-            outgoing: outgoing_config(material, peer_roots, &provider, &time)?,
-            clients,
-            peers,
-            names,
-            time,
+            server_config: server_config(
+                &material,
+                either,
+                &[ALPN_PEER, ALPN_CLIENT],
+                &provider,
+                &time_provider,
+            )?,
+            relay_config: server_config(
+                &material,
+                Arc::clone(&client_verifier),
+                &[ALPN_RELAY],
+                &provider,
+                &time_provider,
+            )?,
+            outgoing_config: outgoing_config(material, peer_roots, &provider, &time_provider)?,
+            client_verifier,
+            peer_verifier,
+            name_verifier,
+            time_provider,
         })
     }
 
     /// Returns the clock against which certificates are validated.
     #[must_use]
-    pub fn time(&self) -> &ClusterTimeProvider {
-        &self.time
+    pub fn time_provider(&self) -> &ClusterTimeProvider {
+        &self.time_provider
     }
 
     /// Returns the configuration for incoming connections.
     #[must_use]
-    pub fn server(&self) -> Arc<QuicServerConfig> {
-        let config = QuicServerConfig::try_from(Arc::clone(&self.server));
+    pub fn server_config(&self) -> Arc<QuicServerConfig> {
+        let config = QuicServerConfig::try_from(Arc::clone(&self.server_config));
         Arc::new(config.expect("the provider supports QUIC's initial cipher suite"))
     }
 
     /// Returns the configuration for the carriers of tunnels. It accepts only the certificates of clients.
-    pub(super) fn relay(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.relay)
+    pub(super) fn relay_config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.relay_config)
     }
 
     /// Returns the configuration for outgoing peer connections.
     #[must_use]
-    pub fn outgoing(&self) -> Arc<QuicClientConfig> {
-        let config = QuicClientConfig::try_from(Arc::clone(&self.outgoing));
+    pub fn outgoing_config(&self) -> Arc<QuicClientConfig> {
+        let config = QuicClientConfig::try_from(Arc::clone(&self.outgoing_config));
         Arc::new(config.expect("the provider supports QUIC's initial cipher suite"))
     }
 
@@ -297,20 +309,22 @@ impl BrokerTlsConfig {
     ///
     /// Returns a [`ConnectionRoleError`] if no certificate was presented, the protocol is unknown, or the certificate
     /// is not valid for the requested role. The caller must then close the connection.
-    pub fn role(
+    pub fn connection_role(
         &self,
         alpn: Option<&[u8]>,
         chain: &[CertificateDer<'_>],
         at: UnixTime,
     ) -> Result<ConnectionRole, ConnectionRoleError> {
         let (leaf, intermediates) = chain.split_first().ok_or(ConnectionRoleError::NoCertificate)?;
-        let fingerprint = CertFingerprint::of(leaf);
+        let fingerprint = CertFingerprint::from_certificate(leaf);
         match alpn {
-            Some(ALPN_CLIENT) => match self.clients.verify_client_cert(leaf, intermediates, at) {
+            Some(ALPN_CLIENT) => match self.client_verifier.verify_client_cert(leaf, intermediates, at) {
                 Ok(_) => Ok(ConnectionRole::Client),
                 Err(source) => Err(ConnectionRoleError::NotAClient { fingerprint, source }),
             },
-            Some(ALPN_PEER) => verify_peer(&*self.peers, &self.names, chain, at).map(ConnectionRole::Peer),
+            Some(ALPN_PEER) => {
+                verify_peer(&*self.peer_verifier, &self.name_verifier, chain, at).map(ConnectionRole::Peer)
+            }
             _ => Err(ConnectionRoleError::NoProtocol),
         }
     }
@@ -328,19 +342,22 @@ impl BrokerTlsConfig {
         chain: &[CertificateDer<'_>],
     ) -> Result<(), ConnectionRoleError> {
         let leaf = chain.first().ok_or(ConnectionRoleError::NoCertificate)?;
-        expect_broker(expected, self.names.broker_id(leaf)?)
+        expect_broker(expected, self.name_verifier.broker_id(leaf)?)
     }
 }
 
 impl BrokerNameVerifier {
     /// Returns the broker that a certificate names. The caller must have verified that the peer CA signed it.
     fn broker_id(&self, leaf: &CertificateDer<'_>) -> Result<BrokerId, ConnectionRoleError> {
-        let foreign = || ConnectionRoleError::NotOfThisCluster { fingerprint: CertFingerprint::of(leaf) };
+        let foreign =
+            || ConnectionRoleError::NotOfThisCluster { fingerprint: CertFingerprint::from_certificate(leaf) };
         let certificate = ParsedCertificate::try_from(leaf).map_err(|_| foreign())?;
         let is_named = |name: &ServerName<'_>| verify_server_name(&certificate, name).is_ok();
         let names = EndEntityCert::try_from(leaf).map_err(|_| foreign())?;
         let found = names.valid_dns_names().find_map(parse_server_name);
-        found.filter(|id| is_named(&self.cluster) && is_named(&name(server_name(*id)))).ok_or_else(foreign)
+        found
+            .filter(|id| is_named(&self.cluster) && is_named(&to_server_name(server_name(*id))))
+            .ok_or_else(foreign)
     }
 }
 
@@ -354,7 +371,10 @@ fn verify_peer(
     let (leaf, intermediates) = chain.split_first().ok_or(ConnectionRoleError::NoCertificate)?;
     match ca.verify_client_cert(leaf, intermediates, at) {
         Ok(_) => names.broker_id(leaf),
-        Err(source) => Err(ConnectionRoleError::NotAPeer { fingerprint: CertFingerprint::of(leaf), source }),
+        Err(source) => Err(ConnectionRoleError::NotAPeer {
+            fingerprint: CertFingerprint::from_certificate(leaf),
+            source,
+        }),
     }
 }
 
@@ -365,7 +385,7 @@ fn expect_broker(expected: BrokerId, found: BrokerId) -> Result<(), ConnectionRo
 impl CertFingerprint {
     /// Computes the fingerprint of a certificate.
     #[must_use]
-    pub fn of(certificate: &CertificateDer<'_>) -> Self {
+    pub fn from_certificate(certificate: &CertificateDer<'_>) -> Self {
         let suite = ring::cipher_suite::TLS13_AES_128_GCM_SHA256.tls13().expect("a suite of TLS 1.3");
         let digest = suite.common.hash_provider.hash(certificate);
         Self(digest.as_ref().try_into().expect("SHA-256 has 32 bytes"))
@@ -403,13 +423,13 @@ pub(crate) fn cluster_name(cluster: ClusterId) -> String {
     format!("{cluster}.cluster.sequor")
 }
 
-fn name(text: String) -> ServerName<'static> {
+fn to_server_name(text: String) -> ServerName<'static> {
     ServerName::try_from(text).expect("digits, letters, dots and hyphens form a valid DNS name")
 }
 
 /// Returns the certificates that the remote end presented, leaf first. Empty if it presented none.
 #[must_use]
-pub fn chain_of(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
+pub fn certificate_chain_of(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
     let identity =
         connection.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
     identity.map_or_else(Vec::new, |chain| *chain)
@@ -417,7 +437,7 @@ pub fn chain_of(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> 
 
 /// Returns the ALPN protocol that a connection negotiated.
 #[must_use]
-pub fn protocol_of(connection: &quinn::Connection) -> Option<Vec<u8>> {
+pub fn alpn_protocol_of(connection: &quinn::Connection) -> Option<Vec<u8>> {
     let data = connection.handshake_data()?.downcast::<quinn::crypto::rustls::HandshakeData>().ok()?;
     data.protocol
 }
@@ -464,15 +484,15 @@ fn outgoing_config(
 /// Checks that the CA in this file signed the certificate.
 #[cfg(feature = "setup")]
 pub(crate) fn check_signature(ca: &Path, certificate: &CertificateDer<'_>) -> Result<(), TlsError> {
-    let roots = roots(&certificates("the CA", ca)?)?;
-    let verifier = verifier("tls.ca_peers or tls.ca_clients", roots, &crypto::provider())?;
+    let roots = build_root_store(&load_certificates("the CA", ca)?)?;
+    let verifier = build_verifier("tls.ca_peers or tls.ca_clients", roots, &crypto::provider())?;
     let verified = verifier.verify_client_cert(certificate, &[], UnixTime::now());
     verified
         .map(drop)
         .map_err(|source| TlsError::Rejected { what: "the signature of the new certificate", source })
 }
 
-fn verifier(
+fn build_verifier(
     key: &'static str,
     roots: RootCertStore,
     provider: &Arc<CryptoProvider>,
@@ -482,7 +502,7 @@ fn verifier(
         .map_err(|source| TlsError::InvalidCa { key, source })
 }
 
-fn roots(certificates: &[CertificateDer<'static>]) -> Result<RootCertStore, TlsError> {
+fn build_root_store(certificates: &[CertificateDer<'static>]) -> Result<RootCertStore, TlsError> {
     let mut store = RootCertStore::empty();
     for certificate in certificates {
         let rejected = |source| TlsError::Rejected { what: "a CA certificate", source };
@@ -491,7 +511,7 @@ fn roots(certificates: &[CertificateDer<'static>]) -> Result<RootCertStore, TlsE
     Ok(store)
 }
 
-fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn load_certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let pem_error = |source| TlsError::Pem { what, path: path.to_path_buf(), source };
     let found = CertificateDer::pem_file_iter(path)
         .map_err(pem_error)?

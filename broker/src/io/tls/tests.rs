@@ -14,45 +14,45 @@ const CLUSTER: ClusterId = ClusterId([7; 16]);
 
 /// A cluster of three brokers, its two CAs, and the CA of a foreign cluster.
 struct TlsFixture {
-    peers: CertificateAuthority,
-    clients: CertificateAuthority,
+    peer_ca: CertificateAuthority,
+    client_ca: CertificateAuthority,
     foreign_ca: CertificateAuthority,
-    brokers: Vec<IssuedCertificate>,
+    broker_certificates: Vec<IssuedCertificate>,
 }
 
 impl TlsFixture {
     fn new() -> Self {
-        let peers = CertificateAuthority::peers(CLUSTER).unwrap();
-        let brokers: Vec<_> = (1..=3).map(|id| broker(&peers, id)).collect();
+        let peer_ca = CertificateAuthority::generate_peer_ca(CLUSTER).unwrap();
+        let broker_certificates: Vec<_> = (1..=3).map(|id| issue_broker_certificate(&peer_ca, id)).collect();
         Self {
-            clients: CertificateAuthority::clients(CLUSTER).unwrap(),
-            foreign_ca: CertificateAuthority::peers(ClusterId([8; 16])).unwrap(),
-            peers,
-            brokers,
+            client_ca: CertificateAuthority::generate_client_ca(CLUSTER).unwrap(),
+            foreign_ca: CertificateAuthority::generate_peer_ca(ClusterId([8; 16])).unwrap(),
+            peer_ca,
+            broker_certificates,
         }
     }
 
     fn material(&self, id: u64) -> TlsMaterial {
-        let issued = &self.brokers[usize::try_from(id).unwrap() - 1];
+        let issued = &self.broker_certificates[usize::try_from(id).unwrap() - 1];
         TlsMaterial {
-            ca_peers: vec![self.peers.certificate()],
-            ca_clients: vec![self.clients.certificate()],
+            ca_peers: vec![self.peer_ca.certificate()],
+            ca_clients: vec![self.client_ca.certificate()],
             chain: vec![issued.certificate.der().clone()],
             key: key(issued),
         }
     }
 
     fn tls(&self, id: u64) -> BrokerTlsConfig {
-        self.start(self.material(id), id).unwrap()
+        self.build_tls_config(self.material(id), id).unwrap()
     }
 
     /// Builds the TLS configuration of broker `id` from these certificates and this key.
-    fn start(&self, material: TlsMaterial, id: u64) -> Result<BrokerTlsConfig, TlsError> {
+    fn build_tls_config(&self, material: TlsMaterial, id: u64) -> Result<BrokerTlsConfig, TlsError> {
         BrokerTlsConfig::new(material, CLUSTER, BrokerId(id), ClusterTimeProvider::default())
     }
 }
 
-fn broker(authority: &CertificateAuthority, id: u64) -> IssuedCertificate {
+fn issue_broker_certificate(authority: &CertificateAuthority, id: u64) -> IssuedCertificate {
     authority.certify_broker(BrokerId(id), None).unwrap()
 }
 
@@ -70,7 +70,7 @@ fn client_config(
     let builder = ClientConfig::builder_with_provider(crypto::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
-        .with_root_certificates(roots(&[fixture.peers.certificate()]).unwrap());
+        .with_root_certificates(build_root_store(&[fixture.peer_ca.certificate()]).unwrap());
     let mut config = match issued {
         Some(issued) => {
             builder.with_client_auth_cert(vec![issued.certificate.der().clone()], key(issued)).unwrap()
@@ -104,12 +104,17 @@ fn handshake(
 }
 
 /// Returns the result of a connection attempt as a short text for comparison.
-fn outcome(fixture: &TlsFixture, alpn: &[&[u8]], issued: Option<&IssuedCertificate>) -> String {
+fn handshake_outcome(fixture: &TlsFixture, alpn: &[&[u8]], issued: Option<&IssuedCertificate>) -> String {
     let tls = fixture.tls(1);
-    let Ok((_, server)) = handshake(&client_config(fixture, alpn, issued), &tls.server, BrokerId(1)) else {
+    let Ok((_, server)) = handshake(&client_config(fixture, alpn, issued), &tls.server_config, BrokerId(1))
+    else {
         return "no handshake".into();
     };
-    match tls.role(server.alpn_protocol(), server.peer_certificates().unwrap_or_default(), UnixTime::now()) {
+    match tls.connection_role(
+        server.alpn_protocol(),
+        server.peer_certificates().unwrap_or_default(),
+        UnixTime::now(),
+    ) {
         Ok(role) => format!("{role:?}"),
         Err(error) => format!("{error:?}").split([' ', '{']).next().unwrap().to_owned(),
     }
@@ -119,25 +124,29 @@ fn outcome(fixture: &TlsFixture, alpn: &[&[u8]], issued: Option<&IssuedCertifica
 #[test]
 fn certificates_are_validated_against_the_agreed_time() {
     let (fixture, seconds_of_2019) = (TlsFixture::new(), 1_560_000_000);
-    let client = fixture.clients.certify_client_until(2020).unwrap();
+    let client = fixture.client_ca.certify_client_until(2020).unwrap();
     let (tls, caller) = (fixture.tls(1), client_config(&fixture, &[ALPN_CLIENT], Some(&client)));
-    assert!(handshake(&caller, &tls.server, BrokerId(1)).is_err());
-    tls.time().set_clock_skew((UnixTime::now().as_secs() as i64 - seconds_of_2019) * 1000);
-    let (_, server) = handshake(&caller, &tls.server, BrokerId(1)).unwrap();
-    let role = tls.role(server.alpn_protocol(), server.peer_certificates().unwrap(), tls.time().now());
+    assert!(handshake(&caller, &tls.server_config, BrokerId(1)).is_err());
+    tls.time_provider().set_clock_skew((UnixTime::now().as_secs() as i64 - seconds_of_2019) * 1000);
+    let (_, server) = handshake(&caller, &tls.server_config, BrokerId(1)).unwrap();
+    let role = tls.connection_role(
+        server.alpn_protocol(),
+        server.peer_certificates().unwrap(),
+        tls.time_provider().now(),
+    );
     assert!(matches!(role, Ok(ConnectionRole::Client)));
 }
 
 #[test]
 fn role_depends_on_alpn_and_certificate() {
     let fixture = TlsFixture::new();
-    let client = fixture.clients.certify_client("admin", None).unwrap();
-    let expired = fixture.clients.certify_client_until(2020).unwrap();
-    let foreign = broker(&fixture.foreign_ca, 2);
-    let renewed = broker(&fixture.peers, 2);
-    let unknown = broker(&fixture.peers, 9);
-    let other_cluster = fixture.peers.certify_broker_of(ClusterId([9; 16]), BrokerId(2)).unwrap();
-    let member = &fixture.brokers[1];
+    let client = fixture.client_ca.certify_client("admin", None).unwrap();
+    let expired = fixture.client_ca.certify_client_until(2020).unwrap();
+    let foreign = issue_broker_certificate(&fixture.foreign_ca, 2);
+    let renewed = issue_broker_certificate(&fixture.peer_ca, 2);
+    let unknown = issue_broker_certificate(&fixture.peer_ca, 9);
+    let other_cluster = fixture.peer_ca.certify_broker_of_cluster(ClusterId([9; 16]), BrokerId(2)).unwrap();
+    let member = &fixture.broker_certificates[1];
     let table: [(&[u8], Option<&IssuedCertificate>, &str); 15] = [
         (ALPN_CLIENT, Some(&client), "Client"),
         (ALPN_CLIENT, Some(member), "NotAClient"),
@@ -158,35 +167,36 @@ fn role_depends_on_alpn_and_certificate() {
     for (alpn, issued, expected) in table {
         let fingerprint = issued.map(IssuedCertificate::fingerprint);
         assert_eq!(
-            outcome(&fixture, &[alpn], issued),
+            handshake_outcome(&fixture, &[alpn], issued),
             expected,
             "{} by {fingerprint:?}",
             String::from_utf8_lossy(alpn)
         );
     }
-    assert_eq!(outcome(&fixture, &[], Some(&client)), "NoProtocol");
+    assert_eq!(handshake_outcome(&fixture, &[], Some(&client)), "NoProtocol");
 }
 
 #[test]
 fn outgoing_link_accepts_only_the_expected_broker() {
     let fixture = TlsFixture::new();
     let (one, two) = (fixture.tls(1), fixture.tls(2));
-    let (client, server) = handshake(&one.outgoing, &two.server, BrokerId(2)).unwrap();
+    let (client, server) = handshake(&one.outgoing_config, &two.server_config, BrokerId(2)).unwrap();
     one.check_peer(BrokerId(2), client.peer_certificates().unwrap()).unwrap();
-    let role =
-        two.role(server.alpn_protocol(), server.peer_certificates().unwrap(), UnixTime::now()).unwrap();
+    let role = two
+        .connection_role(server.alpn_protocol(), server.peer_certificates().unwrap(), UnixTime::now())
+        .unwrap();
     assert_eq!(role, ConnectionRole::Peer(BrokerId(1)));
 
-    let other = handshake(&one.outgoing, &fixture.tls(3).server, BrokerId(2));
+    let other = handshake(&one.outgoing_config, &fixture.tls(3).server_config, BrokerId(2));
     assert!(
         matches!(other, Err(rustls::Error::InvalidCertificate(_))),
         "broker 3 is not broker 2: {other:?}"
     );
 
-    let chain = [fixture.brokers[2].certificate.der().clone()];
+    let chain = [fixture.broker_certificates[2].certificate.der().clone()];
     let error = one.check_peer(BrokerId(2), &chain).unwrap_err();
     assert!(matches!(error, ConnectionRoleError::OtherBroker { found: BrokerId(3), .. }), "{error:?}");
-    let renewed = [broker(&fixture.peers, 2).certificate.der().clone()];
+    let renewed = [issue_broker_certificate(&fixture.peer_ca, 2).certificate.der().clone()];
     one.check_peer(BrokerId(2), &renewed).unwrap();
 }
 
@@ -195,7 +205,7 @@ fn session_resumption_and_early_data_are_disabled() {
     let fixture = TlsFixture::new();
     let (one, two) = (fixture.tls(1), fixture.tls(2));
     for _ in 0..2 {
-        let (client, server) = handshake(&one.outgoing, &two.server, BrokerId(2)).unwrap();
+        let (client, server) = handshake(&one.outgoing_config, &two.server_config, BrokerId(2)).unwrap();
         assert_eq!(client.handshake_kind(), Some(rustls::HandshakeKind::Full));
         assert_eq!(server.handshake_kind(), Some(rustls::HandshakeKind::Full));
         assert!(!client.is_early_data_accepted());
@@ -205,28 +215,28 @@ fn session_resumption_and_early_data_are_disabled() {
 #[test]
 fn a_broker_starts_only_with_its_own_certificate() {
     let fixture = TlsFixture::new();
-    let renewed = broker(&fixture.peers, 1);
+    let renewed = issue_broker_certificate(&fixture.peer_ca, 1);
     let with = |issued: &IssuedCertificate| TlsMaterial {
         chain: vec![issued.certificate.der().clone()],
         key: key(issued),
         ..fixture.material(1)
     };
-    fixture.start(with(&renewed), 1).unwrap();
-    let foreign = broker(&fixture.foreign_ca, 1);
+    fixture.build_tls_config(with(&renewed), 1).unwrap();
+    let foreign = issue_broker_certificate(&fixture.foreign_ca, 1);
     for (case, material, id) in [
         ("another broker's", fixture.material(1), 2),
         ("another cluster's", with(&foreign), 1),
-        ("a client's", with(&fixture.clients.certify_client("admin", None).unwrap()), 1),
+        ("a client's", with(&fixture.client_ca.certify_client("admin", None).unwrap()), 1),
     ] {
-        let rejected = fixture.start(material, id).unwrap_err();
+        let rejected = fixture.build_tls_config(material, id).unwrap_err();
         assert!(
             matches!(rejected, TlsError::IdentityMismatch { broker, .. } if broker.0 == id),
             "{case}: {rejected:?}"
         );
     }
     let mut mixed = fixture.material(1);
-    mixed.key = key(&fixture.brokers[1]);
-    let mixed = fixture.start(mixed, 1).unwrap_err();
+    mixed.key = key(&fixture.broker_certificates[1]);
+    let mixed = fixture.build_tls_config(mixed, 1).unwrap_err();
     assert!(matches!(mixed, TlsError::Rejected { .. }), "{mixed:?}");
 }
 
@@ -234,9 +244,9 @@ fn a_broker_starts_only_with_its_own_certificate() {
 fn unusable_own_certificate_is_rejected_with_its_reason() {
     let fixture = TlsFixture::new();
     let with = |tamper: fn(&mut CertificateParams)| {
-        let issued = fixture.peers.certify_invalid_broker(BrokerId(1), tamper).unwrap();
+        let issued = fixture.peer_ca.certify_invalid_broker(BrokerId(1), tamper).unwrap();
         let chain = vec![issued.certificate.der().clone()];
-        fixture.start(TlsMaterial { chain, key: key(&issued), ..fixture.material(1) }, 1)
+        fixture.build_tls_config(TlsMaterial { chain, key: key(&issued), ..fixture.material(1) }, 1)
     };
     for (tamper, flaw) in [
         (
@@ -273,7 +283,7 @@ fn error_names_the_missing_or_empty_file() {
 
 #[test]
 fn a_fingerprint_is_the_sha256_of_the_certificate() {
-    let of_empty = CertFingerprint::of(&CertificateDer::from(Vec::new()));
+    let of_empty = CertFingerprint::from_certificate(&CertificateDer::from(Vec::new()));
     let known = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
     assert_eq!(of_empty.to_string(), known);
 }

@@ -10,33 +10,41 @@ const BATCHES_MAX: u16 = 256;
 /// The end and the size of a chain of batches. The state keeps one location per chain, instead of one per batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BatchChain {
-    pub(crate) last: BatchLocation,
+    pub(crate) last_location: BatchLocation,
     pub(crate) bytes: u32,
-    locations: u16,
+    location_count: u16,
 }
 
 impl BatchChain {
     pub(crate) fn new(first: BatchLocation) -> Self {
-        Self { last: first, bytes: first.bytes, locations: 1 }
+        Self { last_location: first, bytes: first.bytes, location_count: 1 }
     }
 
     /// Creates a chain of `count` batches of `bytes` bytes in total.
-    pub(crate) fn of_batches(last: BatchLocation, bytes: u32, count: usize) -> Self {
-        Self { last, bytes, locations: count.min(BATCHES_MAX.into()) as u16 }
+    pub(crate) fn from_batches(last_location: BatchLocation, bytes: u32, count: usize) -> Self {
+        Self { last_location, bytes, location_count: count.min(BATCHES_MAX.into()) as u16 }
     }
 
     pub(crate) fn has_several_locations(self) -> bool {
-        self.locations > 1
+        self.location_count > 1
     }
 
     /// Returns the chain with one more batch, or `None` if that would be too many or exceed `bytes_max`.
-    pub(crate) fn extended(self, next: BatchLocation, bytes_max: u32) -> Option<Self> {
-        let longer = Self { last: next, bytes: self.bytes + next.bytes, locations: self.locations + 1 };
-        (longer.locations <= BATCHES_MAX && longer.bytes <= bytes_max).then_some(longer)
+    pub(crate) fn with_batch_appended(self, next: BatchLocation, bytes_max: u32) -> Option<Self> {
+        let longer = Self {
+            last_location: next,
+            bytes: self.bytes + next.bytes,
+            location_count: self.location_count + 1,
+        };
+        (longer.location_count <= BATCHES_MAX && longer.bytes <= bytes_max).then_some(longer)
     }
 
     pub(crate) fn hash_input(self) -> [u64; 3] {
         let pair = |high: u32, low: u32| u64::from(high) << 32 | u64::from(low);
-        [self.last.index, pair(self.last.at, self.last.bytes), pair(self.bytes, self.locations.into())]
+        [
+            self.last_location.index,
+            pair(self.last_location.at, self.last_location.bytes),
+            pair(self.bytes, self.location_count.into()),
+        ]
     }
 }

@@ -54,13 +54,13 @@ pub(crate) struct ConsumerGroupTable {
 /// Counts the records that have matched a filter since the first group with that filter was registered.
 #[derive(Clone, Debug, Default)]
 struct FilterCounter {
-    records: u64,
+    matching_records: u64,
     /// The offset after the last matching record.
-    end: Offset,
+    end_offset: Offset,
     /// Number of groups with this filter.
-    groups: usize,
+    group_count: usize,
     /// The keys of the groups that have processed all counted records.
-    caught_up: OrdSet<Bytes>,
+    caught_up_groups: OrdSet<Bytes>,
     /// The hash of the filter.
     filter_hash: StateHash,
 }
@@ -79,12 +79,12 @@ struct TrackedGroup {
 pub(crate) struct GroupProgress {
     /// The revision at which the group was created or its offset was last reset. `since` is the end offset of its
     /// topic, or of the log, at that time.
-    placed: Revision,
-    since: Offset,
+    reset_revision: Revision,
+    end_offset_at_reset: Offset,
     /// The number of matching records that were already in the log at the last reset, once a client has counted them.
-    earlier: Option<InitialBacklogCount>,
+    initial_backlog: Option<InitialBacklogCount>,
     /// Number of records in the filter's counter that the group has processed or skips.
-    processed: u64,
+    processed_records: u64,
     /// A lower bound for the offset of the remaining counted records, or `None` if there are none.
     first_unprocessed: Option<Offset>,
     /// Log time in milliseconds when the group last processed a record, or when a record arrived while it was caught
@@ -102,7 +102,7 @@ fn hash_of(value: &impl Serialize) -> StateHash {
 
 impl FilterCounter {
     fn state_hash(&self) -> StateHash {
-        StateHash::of([self.filter_hash.0, self.records, self.end.0])
+        StateHash::of_numbers([self.filter_hash.0, self.matching_records, self.end_offset.0])
     }
 }
 
@@ -112,16 +112,16 @@ impl TrackedGroup {
     }
 
     fn state_hash(&self) -> StateHash {
-        StateHash::of([self.group_hash.0, hash_of(&self.progress).0])
+        StateHash::of_numbers([self.group_hash.0, hash_of(&self.progress).0])
     }
 
     /// Returns how many records that were already in the log at the last offset reset are still unprocessed, or an
     /// upper bound if no client has counted them.
-    fn earlier_backlog(&self) -> u64 {
-        let upper_bound = self.progress.since.0.saturating_sub(self.group.position.0);
+    fn remaining_initial_backlog(&self) -> u64 {
+        let upper_bound = self.progress.end_offset_at_reset.0.saturating_sub(self.group.position.0);
         let left =
             |counted: InitialBacklogCount| counted.records.saturating_sub(self.group.processed.earlier);
-        self.progress.earlier.map_or(upper_bound, left).min(upper_bound)
+        self.progress.initial_backlog.map_or(upper_bound, left).min(upper_bound)
     }
 }
 
@@ -137,7 +137,8 @@ impl ConsumerGroupTable {
 
     pub(crate) fn to_checkpoint(&self) -> GroupsCheckpoint {
         let groups = self.groups.values().map(|tracked| ((*tracked.group).clone(), tracked.progress));
-        let counters = self.counters.iter().map(|(filter, it)| ((**filter).clone(), it.records, it.end));
+        let counters =
+            self.counters.iter().map(|(filter, it)| ((**filter).clone(), it.matching_records, it.end_offset));
         (groups.collect(), counters.collect())
     }
 
@@ -147,7 +148,9 @@ impl ConsumerGroupTable {
             groups.put(group.key(), TrackedGroup::new(group, progress));
         }
         for (filter, records, end) in counters {
-            groups.update_counter(&filter, |counter| (counter.records, counter.end) = (records, end));
+            groups.update_counter(&filter, |counter| {
+                (counter.matching_records, counter.end_offset) = (records, end);
+            });
         }
         groups.rebuild_filter_set();
         groups
@@ -168,7 +171,7 @@ impl ConsumerGroupTable {
 
     /// Adds a group, or replaces one with the same filter.
     fn put(&mut self, key: Bytes, tracked: TrackedGroup) {
-        cpu_cost::spend(8);
+        cpu_cost::charge_units(8);
         let (group, is_caught_up) =
             (Arc::clone(&tracked.group), tracked.progress.first_unprocessed.is_none());
         if !self.counters.contains_key(&group.filter) {
@@ -180,8 +183,12 @@ impl ConsumerGroupTable {
         let before = self.groups.insert(key.clone(), tracked);
         self.state_hash -= before.as_ref().map(TrackedGroup::state_hash).unwrap_or_default();
         self.update_counter(&group.filter, |counter| {
-            counter.groups += usize::from(before.is_none());
-            if is_caught_up { counter.caught_up.insert(key) } else { counter.caught_up.remove(&key) }
+            counter.group_count += usize::from(before.is_none());
+            if is_caught_up {
+                counter.caught_up_groups.insert(key)
+            } else {
+                counter.caught_up_groups.remove(&key)
+            }
         });
     }
 
@@ -190,9 +197,9 @@ impl ConsumerGroupTable {
         self.state_hash -= tracked.state_hash();
         let filter = &tracked.group.filter;
         let left = self.update_counter(filter, |counter| {
-            counter.caught_up.remove(key);
-            counter.groups -= 1;
-            counter.groups
+            counter.caught_up_groups.remove(key);
+            counter.group_count -= 1;
+            counter.group_count
         });
         if left == Some(0) {
             self.state_hash -=
@@ -202,7 +209,7 @@ impl ConsumerGroupTable {
 
     fn rebuild_filter_set(&mut self) {
         let filters: Vec<_> = self.counters.keys().cloned().collect();
-        filters.iter().for_each(|filter| cpu_cost::spend_bytes(filter.keys.as_ref().map_or(0, Bytes::len)));
+        filters.iter().for_each(|filter| cpu_cost::charge_bytes(filter.keys.as_ref().map_or(0, Bytes::len)));
         self.filter_set = Arc::new((FilterSet::new(filters.iter().map(|filter| &**filter)), filters));
     }
 
@@ -228,7 +235,7 @@ impl ConsumerGroupTable {
         now_ms: u64,
     ) {
         let (mut values, mut filters_changed) = (&commit.values[..], false);
-        for written in &commit.written {
+        for written in &commit.key_writes {
             match written {
                 KeyWrite::Put { key, bytes, version, lease, .. } => {
                     let value;
@@ -240,7 +247,7 @@ impl ConsumerGroupTable {
                             self.remove(key);
                             filters_changed = true;
                         }
-                        let placed = commit.at.plus(1);
+                        let placed = commit.base_revision.plus(1);
                         if let Some(group) = group {
                             let end = end_of(group.filter.topic.as_deref());
                             self.apply_group_write(group, *version == 1, placed, end, now_ms);
@@ -265,13 +272,16 @@ impl ConsumerGroupTable {
         &mut self,
         group: ConsumerGroupState,
         is_new: bool,
-        placed: Revision,
-        since: Offset,
+        reset_revision: Revision,
+        end_offset_at_reset: Offset,
         now_ms: u64,
     ) {
         let key = group.key();
-        let (records, end) =
-            self.counters.get(&group.filter).map(|it| (it.records, it.end)).unwrap_or_default();
+        let (records, end) = self
+            .counters
+            .get(&group.filter)
+            .map(|it| (it.matching_records, it.end_offset))
+            .unwrap_or_default();
         let before =
             self.groups.get(&key).filter(|it| !group.is_reset && it.group.position <= group.position);
         let progress = if let Some(TrackedGroup { group: before, progress, .. }) = before {
@@ -279,12 +289,12 @@ impl ConsumerGroupTable {
             let done = if group.position >= end {
                 records
             } else {
-                progress.processed.saturating_add(passed).min(records)
+                progress.processed_records.saturating_add(passed).min(records)
             };
             let waits_from_ms =
                 if group.processed == before.processed { progress.lagging_since_ms } else { now_ms };
             GroupProgress {
-                processed: done,
+                processed_records: done,
                 first_unprocessed: progress.first_unprocessed.filter(|_| done < records),
                 lagging_since_ms: waits_from_ms,
                 ..*progress
@@ -292,16 +302,16 @@ impl ConsumerGroupTable {
         } else {
             // A new group has not appended any output records yet, so it has none to skip.
             let all = InitialBacklogCount {
-                reset_revision: placed,
-                records: since.0.saturating_sub(group.position.0),
+                reset_revision,
+                records: end_offset_at_reset.0.saturating_sub(group.position.0),
                 first_unprocessed: group.position,
             };
-            let earlier = (is_new && group.filter.matches_all()).then_some(all);
+            let initial_backlog = (is_new && group.filter.matches_all()).then_some(all);
             GroupProgress {
-                placed,
-                since,
-                earlier,
-                processed: records,
+                reset_revision,
+                end_offset_at_reset,
+                initial_backlog,
+                processed_records: records,
                 first_unprocessed: None,
                 lagging_since_ms: now_ms,
             }
@@ -312,9 +322,9 @@ impl ConsumerGroupTable {
     fn apply_backlog_count(&mut self, key: Bytes, value: &[u8]) {
         if let Ok(counted) = InitialBacklogCount::from_bytes(value)
             && let Some(mut tracked) = self.groups.get(&key).cloned()
-            && tracked.progress.placed == counted.reset_revision
+            && tracked.progress.reset_revision == counted.reset_revision
         {
-            tracked.progress.earlier = Some(counted);
+            tracked.progress.initial_backlog = Some(counted);
             self.put(key, tracked);
         }
     }
@@ -330,13 +340,13 @@ impl ConsumerGroupTable {
         let filter_set = Arc::clone(&self.filter_set);
         for (filter_index, matched) in filter_set.0.match_batch(producer, batch, position) {
             let filter = &*filter_set.1[filter_index];
-            cpu_cost::spend(matched.offsets.len() as u64 / 4);
+            cpu_cost::charge_units(matched.offsets.len() as u64 / 4);
             let caught_up = self.update_counter(filter, |counter| {
-                counter.records += matched.offsets.len() as u64;
-                counter.end = matched.offsets.last().map_or(counter.end, |last| last.plus(1));
-                counter.caught_up.clone()
+                counter.matching_records += matched.offsets.len() as u64;
+                counter.end_offset = matched.offsets.last().map_or(counter.end_offset, |last| last.plus(1));
+                counter.caught_up_groups.clone()
             });
-            for (family, skipped) in &matched.skipped {
+            for (family, skipped) in &matched.skipped_by_group {
                 let number = filter.partition.map(|partition| format!("/{}", partition.number));
                 let name = format!("{}{}", String::from_utf8_lossy(family), number.unwrap_or_default());
                 let key = kinds::GROUP_OFFSET.key(&name);
@@ -344,7 +354,7 @@ impl ConsumerGroupTable {
                     it.group.filter == *filter && it.group.base_name().as_bytes() == family
                 };
                 if let Some(mut tracked) = self.groups.get(&key).filter(is_target).cloned() {
-                    tracked.progress.processed += skipped.len() as u64;
+                    tracked.progress.processed_records += skipped.len() as u64;
                     self.put(key, tracked);
                 }
             }
@@ -353,7 +363,7 @@ impl ConsumerGroupTable {
                 tracked.progress.first_unprocessed =
                     matched.offsets_for_group(tracked.group.base_name()).next();
                 if tracked.progress.first_unprocessed.is_some() {
-                    if tracked.earlier_backlog() == 0 {
+                    if tracked.remaining_initial_backlog() == 0 {
                         tracked.progress.lagging_since_ms = now_ms;
                     }
                     self.put(key, tracked);
@@ -374,21 +384,23 @@ impl ConsumerGroupTable {
 
     fn lag(&self, tracked: &TrackedGroup, state: &StateMachine, log_time_ms: u64) -> GroupLag {
         let TrackedGroup { group, progress, .. } = tracked;
-        let (kv, log) = (state.kv(), state.offsets(group.filter.topic.as_deref()));
+        let (kv, log) = (state.kv(), state.readable_offsets(group.filter.topic.as_deref()));
         let counter = &self.counters[&group.filter];
-        let (earlier, later) =
-            (tracked.earlier_backlog(), counter.records.saturating_sub(progress.processed));
+        let (earlier, later) = (
+            tracked.remaining_initial_backlog(),
+            counter.matching_records.saturating_sub(progress.processed_records),
+        );
         let open = match earlier {
             0 => progress.first_unprocessed.unwrap_or(log.end),
-            _ => progress.earlier.map_or(group.position, |counted| counted.first_unprocessed),
+            _ => progress.initial_backlog.map_or(group.position, |counted| counted.first_unprocessed),
         };
-        let count = |kind: KeyKind, name: &str| kv.count_in(&kind.range(name)) as u64;
+        let count = |kind: KeyKind, name: &str| kv.count_in_range(&kind.range(name)) as u64;
         GroupLag {
             group: (**group).clone(),
             records: earlier + later,
-            is_exact: earlier == 0 || progress.earlier.is_some(),
+            is_exact: earlier == 0 || progress.initial_backlog.is_some(),
             first_unprocessed: open.max(group.position),
-            until: if later > 0 { counter.end } else { progress.since },
+            until: if later > 0 { counter.end_offset } else { progress.end_offset_at_reset },
             first: log.start,
             waiting_ms: if earlier + later > 0 {
                 log_time_ms.saturating_sub(progress.lagging_since_ms)
@@ -398,14 +410,14 @@ impl ConsumerGroupTable {
             members: count(kinds::LOCK_ENTRY, &Namespace::GROUP.lock_name(group.base_name()))
                 + count(kinds::GROUP_MEMBER, &group.name),
             dead_letters: count(kinds::DEAD_LETTER, &group.name),
-            reset_revision: progress.placed,
-            since: progress.since,
+            reset_revision: progress.reset_revision,
+            since: progress.end_offset_at_reset,
         }
     }
 
     /// Checks that no group reads this topic.
     pub(crate) fn check_topic_unused(&self, topic: &str) -> Result<(), Rejection> {
-        cpu_cost::spend(self.groups.len() as u64 / 4);
+        cpu_cost::charge_units(self.groups.len() as u64 / 4);
         match self.groups.values().find(|it| it.group.filter.topic.as_deref() == Some(topic)) {
             Some(it) => {
                 Err(Rejection::TopicInUse { group: it.group.base_name().to_owned(), topic: topic.to_owned() })
@@ -419,7 +431,7 @@ impl ConsumerGroupTable {
     ///
     /// # Errors
     /// Returns [`Rejection::ProducerInUse`] with the first such group.
-    pub(crate) fn check_processed(
+    pub(crate) fn check_producer_consumed(
         &self,
         name: &str,
         end_offset: Offset,

@@ -23,8 +23,8 @@ const SPARE_CAPACITY: usize = 16;
 /// The metadata of one batch or transaction in the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DedupWindowEntry {
-    pub(crate) first: Sequence,
-    pub(crate) count: u32,
+    pub(crate) first_sequence: Sequence,
+    pub(crate) sequence_count: u32,
     pub(crate) offset: Offset,
     pub(crate) topic_offset: Option<Offset>,
     /// The epoch that wrote the batch.
@@ -36,13 +36,13 @@ pub(crate) struct DedupWindowEntry {
 
 impl DedupWindowEntry {
     /// Returns the sequence number after the last one of the batch.
-    pub(crate) fn end(&self) -> Sequence {
-        self.first.plus(self.count.into())
+    pub(crate) fn end_sequence(&self) -> Sequence {
+        self.first_sequence.plus(self.sequence_count.into())
     }
 
     /// Returns the offsets of the batch's records.
     pub(crate) fn span(&self) -> OffsetSpan {
-        let Self { offset, topic_offset, count, epoch, .. } = *self;
+        let Self { offset, topic_offset, sequence_count: count, epoch, .. } = *self;
         OffsetSpan { offset, topic_offset, count, epoch }
     }
 
@@ -50,9 +50,9 @@ impl DedupWindowEntry {
         let [low, high] = split_u128(self.digest);
         let outcome = self.outcome.map_or(0, |outcome| outcome.state_hash().0);
         let topic_offset = self.topic_offset.map_or(u64::MAX, |offset| offset.0);
-        StateHash::of([
-            self.first.0,
-            self.count.into(),
+        StateHash::of_numbers([
+            self.first_sequence.0,
+            self.sequence_count.into(),
             self.offset.0,
             topic_offset,
             self.epoch.0,
@@ -69,13 +69,13 @@ impl DedupWindowEntry {
 /// slots.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DedupWindow {
-    slots: Arc<VecDeque<DedupWindowEntry>>,
+    entries: Arc<VecDeque<DedupWindowEntry>>,
     state_hash: StateHash,
 }
 
 impl DedupWindow {
     pub(crate) fn len(&self) -> usize {
-        self.slots.len()
+        self.entries.len()
     }
 
     /// Returns the hash of all batches.
@@ -85,51 +85,51 @@ impl DedupWindow {
 
     /// Iterates over all batches, oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &DedupWindowEntry> {
-        self.slots.iter()
+        self.entries.iter()
     }
 
     /// Returns the batch that contains this sequence number, or else the last batch before it.
     pub(crate) fn find_batch(&self, sequence: Sequence) -> Option<&DedupWindowEntry> {
-        self.slots.get(self.first_after(sequence).checked_sub(1)?)
+        self.entries.get(self.first_index_after(sequence).checked_sub(1)?)
     }
 
     /// Iterates over the batches, starting with the one at `sequence`.
     pub(crate) fn iter_from(&self, sequence: Sequence) -> impl Iterator<Item = &DedupWindowEntry> {
-        self.slots.range(self.first_after(sequence).saturating_sub(1)..)
+        self.entries.range(self.first_index_after(sequence).saturating_sub(1)..)
     }
 
     /// Returns the index of the first batch that starts above this sequence number.
-    fn first_after(&self, sequence: Sequence) -> usize {
-        self.slots.partition_point(|slot| slot.first <= sequence)
+    fn first_index_after(&self, sequence: Sequence) -> usize {
+        self.entries.partition_point(|slot| slot.first_sequence <= sequence)
     }
 
     /// Adds a batch at the end.
     pub(crate) fn push(&mut self, slot: DedupWindowEntry) {
         debug_assert!(
-            self.slots.back().is_none_or(|last| last.end() <= slot.first),
+            self.entries.back().is_none_or(|last| last.end_sequence() <= slot.first_sequence),
             "sequence numbers increase"
         );
         self.state_hash += slot.state_hash();
-        self.make_mut().push_back(slot);
+        self.entries_mut().push_back(slot);
     }
 
     /// Evicts the oldest batches while `is_old` returns true, but never the newest one. `is_old` receives the number of
     /// batches and the oldest batch.
-    pub(crate) fn trim(&mut self, is_old: impl Fn(usize, &DedupWindowEntry) -> bool) {
-        while self.len() > 1 && self.slots.front().is_some_and(|oldest| is_old(self.len(), oldest)) {
-            if let Some(oldest) = self.make_mut().pop_front() {
+    pub(crate) fn evict_while(&mut self, is_old: impl Fn(usize, &DedupWindowEntry) -> bool) {
+        while self.len() > 1 && self.entries.front().is_some_and(|oldest| is_old(self.len(), oldest)) {
+            if let Some(oldest) = self.entries_mut().pop_front() {
                 self.state_hash -= oldest.state_hash();
             }
         }
     }
 
-    fn make_mut(&mut self) -> &mut VecDeque<DedupWindowEntry> {
-        if Arc::get_mut(&mut self.slots).is_none() {
-            let mut copy = VecDeque::with_capacity(self.slots.len() + SPARE_CAPACITY);
-            copy.extend(self.slots.iter().copied());
-            self.slots = Arc::new(copy);
+    fn entries_mut(&mut self) -> &mut VecDeque<DedupWindowEntry> {
+        if Arc::get_mut(&mut self.entries).is_none() {
+            let mut copy = VecDeque::with_capacity(self.entries.len() + SPARE_CAPACITY);
+            copy.extend(self.entries.iter().copied());
+            self.entries = Arc::new(copy);
         }
-        Arc::get_mut(&mut self.slots).expect("the buffer is not shared")
+        Arc::get_mut(&mut self.entries).expect("the buffer is not shared")
     }
 }
 
@@ -137,11 +137,11 @@ impl DedupWindow {
 mod tests {
     use super::*;
 
-    fn slot(first: u64, count: u32) -> DedupWindowEntry {
-        let (first, offset) = (Sequence(first), Offset(100 + first));
+    fn window_entry(first_sequence: u64, sequence_count: u32) -> DedupWindowEntry {
+        let (first_sequence, offset) = (Sequence(first_sequence), Offset(100 + first_sequence));
         DedupWindowEntry {
-            first,
-            count,
+            first_sequence,
+            sequence_count,
             offset,
             epoch: Epoch(1),
             outcome: None,
@@ -150,21 +150,24 @@ mod tests {
         }
     }
 
-    fn firsts(window: &DedupWindow) -> Vec<u64> {
-        window.iter().map(|slot| slot.first.0).collect()
+    fn first_sequences(window: &DedupWindow) -> Vec<u64> {
+        window.iter().map(|slot| slot.first_sequence.0).collect()
     }
 
     #[test]
     fn sequence_number_is_found_in_its_batch() {
         let mut window = DedupWindow::default();
-        [slot(5, 2), slot(7, 1), slot(10, 3)].into_iter().for_each(|slot| window.push(slot));
-        let at = |sequence| window.find_batch(Sequence(sequence)).map(|slot| slot.first.0);
+        [window_entry(5, 2), window_entry(7, 1), window_entry(10, 3)]
+            .into_iter()
+            .for_each(|slot| window.push(slot));
+        let at = |sequence| window.find_batch(Sequence(sequence)).map(|slot| slot.first_sequence.0);
         assert_eq!(
             [4, 5, 6, 7, 9, 10, 99].map(at),
             [None, Some(5), Some(5), Some(7), Some(7), Some(10), Some(10)]
         );
-        let from =
-            |sequence| window.iter_from(Sequence(sequence)).map(|slot| slot.first.0).collect::<Vec<_>>();
+        let from = |sequence| {
+            window.iter_from(Sequence(sequence)).map(|slot| slot.first_sequence.0).collect::<Vec<_>>()
+        };
         assert_eq!(
             [from(0), from(6), from(7), from(50)],
             [vec![5, 7, 10], vec![5, 7, 10], vec![7, 10], vec![10]]
@@ -174,20 +177,20 @@ mod tests {
     #[test]
     fn clone_does_not_see_later_writes() {
         let mut window = DedupWindow::default();
-        window.push(slot(0, 1));
+        window.push(window_entry(0, 1));
         let before = window.clone();
-        window.push(slot(1, 1));
-        window.trim(|_, oldest| oldest.first == Sequence(0));
-        assert_eq!((firsts(&before), firsts(&window)), (vec![0], vec![1]));
+        window.push(window_entry(1, 1));
+        window.evict_while(|_, oldest| oldest.first_sequence == Sequence(0));
+        assert_eq!((first_sequences(&before), first_sequences(&window)), (vec![0], vec![1]));
     }
 
     #[test]
     fn trim_keeps_the_newest_batch() {
         let mut window = DedupWindow::default();
-        (0..5).for_each(|first| window.push(slot(first, 1)));
-        window.trim(|len, _| len > 3);
-        assert_eq!(firsts(&window), [2, 3, 4]);
-        window.trim(|_, _| true);
-        assert_eq!(firsts(&window), [4]);
+        (0..5).for_each(|first| window.push(window_entry(first, 1)));
+        window.evict_while(|len, _| len > 3);
+        assert_eq!(first_sequences(&window), [2, 3, 4]);
+        window.evict_while(|_, _| true);
+        assert_eq!(first_sequences(&window), [4]);
     }
 }

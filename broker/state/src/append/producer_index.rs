@@ -23,7 +23,7 @@ pub(crate) struct ProducerIndex {
 }
 
 fn hash_of((producer, until, last): FullChain) -> StateHash {
-    StateHash::of([producer.0, until.0, last.index, last.at.into(), last.bytes.into()])
+    StateHash::of_numbers([producer.0, until.0, last.index, last.at.into(), last.bytes.into()])
 }
 
 impl ProducerIndex {

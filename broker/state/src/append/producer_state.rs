@@ -72,14 +72,14 @@ pub(crate) struct ProducerEntry {
     pub(crate) opened_at_offset: Offset,
     /// The next sequence number at the time when the current epoch started. Only this epoch has written later sequence
     /// numbers.
-    epoch_start: Sequence,
-    pub(crate) next: Sequence,
+    epoch_start_sequence: Sequence,
+    pub(crate) next_sequence: Sequence,
     window: DedupWindow,
     /// The newest batches of a named producer, as part of the index by producer.
     pub(super) chain: Option<BatchChain>,
     /// The aborted ranges of sequence numbers, from the start (inclusive) to the end (exclusive).
-    aborted: OrdMap<Sequence, Sequence>,
-    pub(crate) retired: bool,
+    aborted_ranges: OrdMap<Sequence, Sequence>,
+    pub(crate) is_retired: bool,
     pub(crate) annotation: Arc<str>,
     /// The hash of the name and the annotation.
     metadata_hash: StateHash,
@@ -133,12 +133,12 @@ impl ProducerEntry {
             epoch: Epoch(0),
             instance: Instance::default(),
             opened_at_offset: end,
-            epoch_start: Sequence(0),
-            next: Sequence(0),
+            epoch_start_sequence: Sequence(0),
+            next_sequence: Sequence(0),
             window: DedupWindow::default(),
             chain: None,
-            aborted: OrdMap::new(),
-            retired: false,
+            aborted_ranges: OrdMap::new(),
+            is_retired: false,
         }
     }
 
@@ -147,7 +147,11 @@ impl ProducerEntry {
     pub(crate) fn evaluate_append(&self, batch: &Batch) -> Result<AppendDedupResult, Rejection> {
         let range =
             SequenceRange { epoch: batch.epoch(), first: batch.first_sequence(), end: batch.end_sequence() };
-        if self.is_next(range)? { Ok(AppendDedupResult::Next) } else { self.evaluate_duplicate(range, batch) }
+        if self.is_next_in_sequence(range)? {
+            Ok(AppendDedupResult::Next)
+        } else {
+            self.evaluate_duplicate(range, batch)
+        }
     }
 
     /// Classifies a transaction with the sequence numbers `first..end` as new or as a duplicate, or rejects it.
@@ -158,16 +162,20 @@ impl ProducerEntry {
         digest: [u8; 16],
     ) -> Result<TxnDedupResult, Rejection> {
         let range = SequenceRange { epoch, first, end };
-        if self.is_next(range)? {
+        if self.is_next_in_sequence(range)? {
             return Ok(TxnDedupResult::Next);
         }
         if self.is_written_by_later_epoch(range) {
-            return Err(self.fenced());
+            return Err(self.fenced_rejection());
         }
         match self.window.find_batch(first) {
-            None => Err(Rejection::AlreadyCommitted { next: self.next }),
+            None => Err(Rejection::AlreadyCommitted { next: self.next_sequence }),
             Some(&DedupWindowEntry {
-                first: begin, digest: known, outcome: Some(outcome), offset, ..
+                first_sequence: begin,
+                digest: known,
+                outcome: Some(outcome),
+                offset,
+                ..
             }) if begin == first && known == digest => Ok(TxnDedupResult::Duplicate { outcome, end: offset }),
             Some(slot) => Err(Rejection::SequenceReused { first, offset: slot.offset }),
         }
@@ -177,27 +185,30 @@ impl ProducerEntry {
     pub(crate) fn topic_offsets(&self, first: Sequence, end: Sequence) -> Vec<Offset> {
         self.window
             .iter_from(first)
-            .take_while(|slot| slot.first < end)
+            .take_while(|slot| slot.first_sequence < end)
             .filter_map(|slot| slot.topic_offset)
             .collect()
     }
 
     /// Returns `true` if these are the next sequence numbers, and `false` if all of them are already written. Rejects
     /// every other case.
-    fn is_next(&self, SequenceRange { epoch, first, end }: SequenceRange) -> Result<bool, Rejection> {
-        self.check_retired()?;
-        if let Some((first, end)) = self.aborted_within(first, end) {
+    fn is_next_in_sequence(
+        &self,
+        SequenceRange { epoch, first, end }: SequenceRange,
+    ) -> Result<bool, Rejection> {
+        self.check_not_retired()?;
+        if let Some((first, end)) = self.first_aborted_overlap(first, end) {
             return Err(Rejection::Aborted { first, end });
         }
-        if end <= self.next {
+        if end <= self.next_sequence {
             return Ok(false);
         }
         self.check_epoch(epoch)?;
-        if first < self.next {
-            return Err(Rejection::PartlyCommitted { up_to: self.next });
+        if first < self.next_sequence {
+            return Err(Rejection::PartlyCommitted { up_to: self.next_sequence });
         }
-        if first > self.next {
-            return Err(Rejection::SequenceGap { expected: self.next, found: first });
+        if first > self.next_sequence {
+            return Err(Rejection::SequenceGap { expected: self.next_sequence, found: first });
         }
         Ok(true)
     }
@@ -205,31 +216,31 @@ impl ProducerEntry {
     /// Returns an offset above all of the producer's records, or `None` if it is retired and no longer tracks them.
     pub(crate) fn end_offset(&self) -> Option<Offset> {
         let end = |slot: &DedupWindowEntry| {
-            slot.offset.plus(if slot.outcome.is_none() { slot.count.into() } else { 0 })
+            slot.offset.plus(if slot.outcome.is_none() { slot.sequence_count.into() } else { 0 })
         };
-        (!self.retired).then(|| self.window.iter().last().map(end).unwrap_or_default())
+        (!self.is_retired).then(|| self.window.iter().last().map(end).unwrap_or_default())
     }
 
-    pub(crate) fn check_retired(&self) -> Result<(), Rejection> {
-        if self.retired { Err(Rejection::Retired) } else { Ok(()) }
+    pub(crate) fn check_not_retired(&self) -> Result<(), Rejection> {
+        if self.is_retired { Err(Rejection::Retired) } else { Ok(()) }
     }
 
     pub(crate) fn check_epoch(&self, epoch: Epoch) -> Result<(), Rejection> {
-        if epoch == self.epoch { Ok(()) } else { Err(self.fenced()) }
+        if epoch == self.epoch { Ok(()) } else { Err(self.fenced_rejection()) }
     }
 
-    pub(crate) fn fenced(&self) -> Rejection {
-        Rejection::Fenced { by: self.epoch, at: self.opened_at_offset, next: self.next }
+    pub(crate) fn fenced_rejection(&self) -> Rejection {
+        Rejection::Fenced { by: self.epoch, at: self.opened_at_offset, next: self.next_sequence }
     }
 
     /// Returns the first aborted range that overlaps `first..end`.
-    fn aborted_within(&self, first: Sequence, end: Sequence) -> Option<(Sequence, Sequence)> {
-        if self.aborted.is_empty() {
+    fn first_aborted_overlap(&self, first: Sequence, end: Sequence) -> Option<(Sequence, Sequence)> {
+        if self.aborted_ranges.is_empty() {
             return None;
         }
-        let before = self.aborted.get_prev(&first).filter(|&(_, &aborted_end)| aborted_end > first);
+        let before = self.aborted_ranges.get_prev(&first).filter(|&(_, &aborted_end)| aborted_end > first);
         let (&from, &to) =
-            before.or_else(|| self.aborted.get_next(&first).filter(|&(&from, _)| from < end))?;
+            before.or_else(|| self.aborted_ranges.get_next(&first).filter(|&(&from, _)| from < end))?;
         Some((from, to))
     }
 
@@ -241,17 +252,20 @@ impl ProducerEntry {
     ) -> Result<AppendDedupResult, Rejection> {
         let SequenceRange { first, end, .. } = range;
         if self.is_written_by_later_epoch(range) {
-            return Err(self.fenced());
+            return Err(self.fenced_rejection());
         }
         let Some(slot) = self.window.find_batch(first) else {
-            return Err(Rejection::AlreadyCommitted { next: self.next });
+            return Err(Rejection::AlreadyCommitted { next: self.next_sequence });
         };
-        let mut written = self.window.iter_from(first).take_while(|slot| slot.first < end);
+        let mut written = self.window.iter_from(first).take_while(|slot| slot.first_sequence < end);
         if let Some(commit) = written.find(|slot| slot.outcome.is_some()) {
-            return Err(Rejection::SequenceReused { first: commit.first.max(first), offset: commit.offset });
+            return Err(Rejection::SequenceReused {
+                first: commit.first_sequence.max(first),
+                offset: commit.offset,
+            });
         }
-        if slot.first != first || slot.count != batch.count() {
-            return Ok(AppendDedupResult::Rebatched { spans: self.spans(first, end) });
+        if slot.first_sequence != first || slot.sequence_count != batch.record_count() {
+            return Ok(AppendDedupResult::Rebatched { spans: self.offset_spans(first, end) });
         }
         if slot.digest != batch.digest() {
             return Err(Rejection::SequenceReused { first, offset: slot.offset });
@@ -261,17 +275,17 @@ impl ProducerEntry {
 
     /// Returns whether an epoch later than the sender's has written any of these sequence numbers.
     fn is_written_by_later_epoch(&self, SequenceRange { epoch, first, end }: SequenceRange) -> bool {
-        let mut written = self.window.iter_from(first).take_while(|slot| slot.first < end);
+        let mut written = self.window.iter_from(first).take_while(|slot| slot.first_sequence < end);
         inject_bug!(OtherWritersAppendAcknowledged, return false);
-        epoch < self.epoch && (end > self.epoch_start || written.any(|slot| slot.epoch > epoch))
+        epoch < self.epoch && (end > self.epoch_start_sequence || written.any(|slot| slot.epoch > epoch))
     }
 
     /// Returns the offsets of the sequence numbers `first..end`, and the epochs that wrote them.
-    fn spans(&self, first: Sequence, end: Sequence) -> Vec<OffsetSpan> {
+    fn offset_spans(&self, first: Sequence, end: Sequence) -> Vec<OffsetSpan> {
         let mut spans: Vec<OffsetSpan> = Vec::new();
-        for slot in self.window.iter_from(first).take_while(|slot| slot.first < end) {
-            let skipped = first.0.saturating_sub(slot.first.0);
-            let taken = end.min(slot.end()).0 - slot.first.0 - skipped;
+        for slot in self.window.iter_from(first).take_while(|slot| slot.first_sequence < end) {
+            let skipped = first.0.saturating_sub(slot.first_sequence.0);
+            let taken = end.min(slot.end_sequence()).0 - slot.first_sequence.0 - skipped;
             let count = u32::try_from(taken).expect("no more than the batch's count, which is a u32");
             let span = OffsetSpan { count, ..slot.span().skip(skipped as u32) };
             match spans.last_mut() {
@@ -292,48 +306,50 @@ impl ProducerEntry {
         epoch: Epoch,
         sequence: Sequence,
     ) -> Result<Result<Sequence, SequenceOutcome>, Rejection> {
-        match self.resolve(sequence)? {
+        match self.sequence_outcome(sequence)? {
             SequenceOutcome::Unwritten => {}
             known @ (SequenceOutcome::Committed { .. } | SequenceOutcome::Aborted) => return Ok(Err(known)),
         }
         self.check_epoch(epoch)?;
-        if sequence.0 - self.next.0 >= ABORT_SEQUENCES_MAX {
-            return Err(Rejection::SequenceGap { expected: self.next, found: sequence });
+        if sequence.0 - self.next_sequence.0 >= ABORT_SEQUENCES_MAX {
+            return Err(Rejection::SequenceGap { expected: self.next_sequence, found: sequence });
         }
-        if self.aborted.len() >= ABORTED_RANGES_MAX && !self.ends_with_abort() {
+        if self.aborted_ranges.len() >= ABORTED_RANGES_MAX && !self.ends_with_abort() {
             return Err(Rejection::TooManyAborts { limit: ABORTED_RANGES_MAX as u64 });
         }
-        Ok(Ok(self.next))
+        Ok(Ok(self.next_sequence))
     }
 
     /// Evaluates a request to retire the producer. Returns `Ok(Some(…))` if it is already retired.
     pub(crate) fn evaluate_retire(&self, epoch: Epoch) -> Result<Option<wire::RetireResponse>, Rejection> {
-        if self.retired {
-            return Ok(Some(wire::RetireResponse { next: self.next }));
+        if self.is_retired {
+            return Ok(Some(wire::RetireResponse { next: self.next_sequence }));
         }
         self.check_epoch(epoch).map(|()| None)
     }
 
     /// Returns whether the sequence number before `next` is aborted.
     fn ends_with_abort(&self) -> bool {
-        self.aborted.get_max().is_some_and(|(_, end)| *end == self.next)
+        self.aborted_ranges.get_max().is_some_and(|(_, end)| *end == self.next_sequence)
     }
 
     /// Returns the outcome of one sequence number.
-    pub(crate) fn resolve(&self, sequence: Sequence) -> Result<SequenceOutcome, Rejection> {
-        self.check_retired()?;
-        if sequence >= self.next {
+    pub(crate) fn sequence_outcome(&self, sequence: Sequence) -> Result<SequenceOutcome, Rejection> {
+        self.check_not_retired()?;
+        if sequence >= self.next_sequence {
             return Ok(SequenceOutcome::Unwritten);
         }
-        if self.aborted_within(sequence, sequence.plus(1)).is_some() {
+        if self.first_aborted_overlap(sequence, sequence.plus(1)).is_some() {
             return Ok(SequenceOutcome::Aborted);
         }
         let slot = self.window.find_batch(sequence);
         Ok(SequenceOutcome::Committed {
             offset: slot
                 .filter(|slot| slot.outcome.is_none())
-                .map(|slot| slot.offset.plus(sequence.0 - slot.first.0)),
-            epoch: slot.map(|slot| slot.epoch).or((sequence >= self.epoch_start).then_some(self.epoch)),
+                .map(|slot| slot.offset.plus(sequence.0 - slot.first_sequence.0)),
+            epoch: slot
+                .map(|slot| slot.epoch)
+                .or((sequence >= self.epoch_start_sequence).then_some(self.epoch)),
         })
     }
 
@@ -342,42 +358,63 @@ impl ProducerEntry {
         self.epoch = epoch;
         self.instance = instance;
         self.opened_at_offset = end;
-        self.epoch_start = self.next;
+        self.epoch_start_sequence = self.next_sequence;
     }
 
     pub(crate) fn apply_append(&mut self, batch: &Batch, settled: Sequence, position: &BatchPosition) {
-        let (first, count) = (batch.first_sequence(), batch.count());
-        debug_assert_eq!(first, self.next, "an applied batch starts at the next sequence number");
+        let (first_sequence, sequence_count) = (batch.first_sequence(), batch.record_count());
+        debug_assert_eq!(
+            first_sequence, self.next_sequence,
+            "an applied batch starts at the next sequence number"
+        );
         let (epoch, digest) = (batch.epoch(), batch.digest());
         let (offset, topic_offset) = (position.offset, position.topic_offset());
         self.push_batch(
-            DedupWindowEntry { first, count, offset, topic_offset, epoch, outcome: None, digest },
+            DedupWindowEntry {
+                first_sequence,
+                sequence_count,
+                offset,
+                topic_offset,
+                epoch,
+                outcome: None,
+                digest,
+            },
             settled,
         );
     }
 
     pub(crate) fn apply_commit(&mut self, commit: &Commit, offset: Offset) {
-        let Commit { first, count, epoch, digest, settled, .. } = *commit;
+        let Commit { first_sequence, sequence_count, epoch, request_digest: digest, first_unacked, .. } =
+            *commit;
         let outcome = Some(commit.outcome());
         self.push_batch(
-            DedupWindowEntry { first, count, offset, topic_offset: None, epoch, outcome, digest },
-            settled.min(first),
+            DedupWindowEntry {
+                first_sequence,
+                sequence_count,
+                offset,
+                topic_offset: None,
+                epoch,
+                outcome,
+                digest,
+            },
+            first_unacked.min(first_sequence),
         );
     }
 
     fn push_batch(&mut self, slot: DedupWindowEntry, settled: Sequence) {
-        self.next = slot.end();
+        self.next_sequence = slot.end_sequence();
         self.window.push(slot);
         // Evict the batches that the client will not retry, and any beyond the in-flight limit.
-        self.window.trim(|len, oldest| len > IN_FLIGHT_BATCHES_MAX || oldest.end() <= settled);
+        self.window
+            .evict_while(|len, oldest| len > IN_FLIGHT_BATCHES_MAX || oldest.end_sequence() <= settled);
     }
 
     pub(crate) fn apply_abort(&mut self, first: Sequence, end: Sequence) {
-        debug_assert_eq!(first, self.next, "an abort starts at the next sequence number");
-        let touching = self.aborted.get_max().filter(|(_, before)| *before == first);
+        debug_assert_eq!(first, self.next_sequence, "an abort starts at the next sequence number");
+        let touching = self.aborted_ranges.get_max().filter(|(_, before)| *before == first);
         let first = touching.map_or(first, |(before, _)| *before);
         self.insert_aborted(first, end);
-        self.next = end;
+        self.next_sequence = end;
     }
 
     pub(crate) fn apply_annotation(&mut self, note: &str) {
@@ -386,9 +423,9 @@ impl ProducerEntry {
     }
 
     pub(crate) fn apply_retire(&mut self) {
-        self.retired = true;
+        self.is_retired = true;
         self.window = DedupWindow::default();
-        self.aborted = OrdMap::new();
+        self.aborted_ranges = OrdMap::new();
         self.aborted_hash = StateHash::default();
     }
 
@@ -396,24 +433,24 @@ impl ProducerEntry {
         let batches = || self.window.iter().filter(|slot| slot.outcome.is_none());
         let omitted = batches().count().saturating_sub(REPORTED_BATCHES_MAX);
         let batches = batches().skip(omitted).map(|slot| BatchMetadata {
-            first: slot.first,
-            count: slot.count,
+            first: slot.first_sequence,
+            count: slot.sequence_count,
             offset: slot.offset,
             epoch: slot.epoch,
             digest: slot.digest,
         });
-        let omitted = self.aborted.len().saturating_sub(REPORTED_ABORTS_MAX);
-        let aborted = self.aborted.iter().skip(omitted).map(|(&first, &end)| (first, end));
+        let omitted = self.aborted_ranges.len().saturating_sub(REPORTED_ABORTS_MAX);
+        let aborted = self.aborted_ranges.iter().skip(omitted).map(|(&first, &end)| (first, end));
         wire::ProducerInfo {
             name: self.name.to_string(),
             id,
             epoch: self.epoch,
             instance: self.instance,
-            next: self.next,
+            next: self.next_sequence,
             batches: batches.collect(),
             aborted: aborted.collect(),
-            aborted_count: self.aborted.iter().map(|(first, end)| end.0 - first.0).sum(),
-            retired: self.retired,
+            aborted_count: self.aborted_ranges.iter().map(|(first, end)| end.0 - first.0).sum(),
+            retired: self.is_retired,
             note: self.annotation.to_string(),
         }
     }
@@ -423,11 +460,16 @@ impl ProducerEntry {
         let [low, high] = split_u128(self.instance.0);
         let [text, window, aborted] =
             [self.metadata_hash, self.window.state_hash(), self.aborted_hash].map(|StateHash(sum)| sum);
-        let numbers =
-            [self.epoch.0, self.opened_at_offset.0, self.epoch_start.0, self.next.0, self.retired.into()];
+        let numbers = [
+            self.epoch.0,
+            self.opened_at_offset.0,
+            self.epoch_start_sequence.0,
+            self.next_sequence.0,
+            self.is_retired.into(),
+        ];
         let [epoch, opened_at, epoch_start, next, retired] = numbers;
         let [index, part, size] = self.chain.map(BatchChain::hash_input).unwrap_or_default();
-        StateHash::of([
+        StateHash::of_numbers([
             id.0,
             text,
             epoch,
@@ -446,20 +488,20 @@ impl ProducerEntry {
     }
 
     /// Returns whether the encoded producer takes at most a few kilobytes, so that it fits into a packed block.
-    pub(crate) fn is_small(&self) -> bool {
-        self.window.len() + self.aborted.len() <= SMALL_ITEMS_MAX
+    pub(crate) fn fits_packed_block(&self) -> bool {
+        self.window.len() + self.aborted_ranges.len() <= SMALL_ITEMS_MAX
     }
 
     fn insert_aborted(&mut self, first: Sequence, end: Sequence) {
-        self.aborted_hash += StateHash::of([first.0, end.0]);
-        if let Some(before) = self.aborted.insert(first, end) {
-            self.aborted_hash -= StateHash::of([first.0, before.0]);
+        self.aborted_hash += StateHash::of_numbers([first.0, end.0]);
+        if let Some(before) = self.aborted_ranges.insert(first, end) {
+            self.aborted_hash -= StateHash::of_numbers([first.0, before.0]);
         }
     }
 }
 
 fn hash_metadata(name: &str, note: &str) -> StateHash {
-    StateHash::of([name, note].map(|text| StateHash::of_bytes(text.as_bytes()).0))
+    StateHash::of_numbers([name, note].map(|text| StateHash::of_bytes(text.as_bytes()).0))
 }
 
 /// A producer as it is stored while it is idle, and in a checkpoint.
@@ -469,45 +511,58 @@ pub(crate) struct EncodedProducer {
     name: String,
     epoch: Epoch,
     instance: Instance,
-    opened_at: Offset,
-    epoch_start: Sequence,
-    next: Sequence,
-    slots: Vec<DedupWindowEntry>,
-    aborted: Vec<(Sequence, Sequence)>,
-    retired: bool,
-    note: String,
+    opened_at_offset: Offset,
+    epoch_start_sequence: Sequence,
+    next_sequence: Sequence,
+    dedup_entries: Vec<DedupWindowEntry>,
+    aborted_ranges: Vec<(Sequence, Sequence)>,
+    is_retired: bool,
+    annotation: String,
     chain: Option<BatchChain>,
 }
 
 impl From<&ProducerEntry> for EncodedProducer {
     fn from(producer: &ProducerEntry) -> Self {
-        let slots = producer.window.iter().copied().collect();
-        let aborted = producer.aborted.iter().map(|(&first, &end)| (first, end)).collect();
+        let dedup_entries = producer.window.iter().copied().collect();
+        let aborted_ranges = producer.aborted_ranges.iter().map(|(&first, &end)| (first, end)).collect();
         let ProducerEntry {
             epoch,
             instance,
-            opened_at_offset: opened_at,
-            epoch_start,
-            next,
-            retired,
+            opened_at_offset,
+            epoch_start_sequence,
+            next_sequence,
+            is_retired,
             chain,
             ..
         } = *producer;
-        let (name, note) = (producer.name.to_string(), producer.annotation.to_string());
-        Self { name, epoch, instance, opened_at, epoch_start, next, slots, aborted, retired, note, chain }
+        let (name, annotation) = (producer.name.to_string(), producer.annotation.to_string());
+        Self {
+            name,
+            epoch,
+            instance,
+            opened_at_offset,
+            epoch_start_sequence,
+            next_sequence,
+            dedup_entries,
+            aborted_ranges,
+            is_retired,
+            annotation,
+            chain,
+        }
     }
 }
 
 impl From<EncodedProducer> for ProducerEntry {
     fn from(encoded: EncodedProducer) -> Self {
-        let mut producer = Self::new(encoded.name.into(), encoded.opened_at);
-        let EncodedProducer { epoch, instance, epoch_start, next, retired, .. } = encoded;
+        let mut producer = Self::new(encoded.name.into(), encoded.opened_at_offset);
+        let EncodedProducer { epoch, instance, epoch_start_sequence, next_sequence, is_retired, .. } =
+            encoded;
         (producer.epoch, producer.chain) = (epoch, encoded.chain);
-        producer.apply_annotation(&encoded.note);
-        (producer.instance, producer.epoch_start, producer.next, producer.retired) =
-            (instance, epoch_start, next, retired);
-        encoded.slots.into_iter().for_each(|slot| producer.window.push(slot));
-        encoded.aborted.into_iter().for_each(|(first, end)| producer.insert_aborted(first, end));
+        producer.apply_annotation(&encoded.annotation);
+        (producer.instance, producer.epoch_start_sequence, producer.next_sequence, producer.is_retired) =
+            (instance, epoch_start_sequence, next_sequence, is_retired);
+        encoded.dedup_entries.into_iter().for_each(|slot| producer.window.push(slot));
+        encoded.aborted_ranges.into_iter().for_each(|(first, end)| producer.insert_aborted(first, end));
         producer
     }
 }

@@ -27,10 +27,10 @@ const PACKING_ATTEMPTS_MAX: usize = 4;
 pub(super) struct ProducerStore {
     active: OrdMap<ProducerId, ProducerEntry>,
     /// Maps a big-endian id to an [`EncodedProducer`].
-    idle: PackedMap,
+    packed_idle: PackedMap,
     ids_by_name: PackedMap,
     /// The last id that was considered for packing. Producers take turns in id order.
-    last_considered: u64,
+    packing_cursor: u64,
 }
 
 /// A [`ProducerStore`] as stored in a checkpoint, where the blocks of its packed maps follow.
@@ -55,17 +55,18 @@ fn decode_entry(content: &[u8]) -> ProducerEntry {
 
 impl ProducerStore {
     pub(super) fn get(&self, id: ProducerId) -> Option<Cow<'_, ProducerEntry>> {
-        let idle = || self.idle.get(&id.0.to_be_bytes()).map(|content| Cow::Owned(decode_entry(content)));
+        let idle =
+            || self.packed_idle.get(&id.0.to_be_bytes()).map(|content| Cow::Owned(decode_entry(content)));
         self.active.get(&id).map(Cow::Borrowed).or_else(idle)
     }
 
     /// Returns the name of a producer, which is empty for a session.
     pub(super) fn name(&self, id: ProducerId) -> Option<&str> {
-        let idle = || self.idle.get(&id.0.to_be_bytes()).map(decode);
+        let idle = || self.packed_idle.get(&id.0.to_be_bytes()).map(decode);
         self.active.get(&id).map(|producer| &*producer.name).or_else(idle)
     }
 
-    pub(super) fn id(&self, name: &str) -> Option<ProducerId> {
+    pub(super) fn id_by_name(&self, name: &str) -> Option<ProducerId> {
         self.ids_by_name.get(name.as_bytes()).map(decode)
     }
 
@@ -80,7 +81,7 @@ impl ProducerStore {
 
     /// Iterates over all producers and sessions, in no particular order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (ProducerId, Cow<'_, ProducerEntry>)> {
-        let idle = self.idle.range(&[], None).map(|entry| {
+        let idle = self.packed_idle.range(&[], None).map(|entry| {
             let id = entry.key().try_into().map(u64::from_be_bytes).expect("a key is an id");
             (ProducerId(id), Cow::Owned(decode_entry(entry.content)))
         });
@@ -119,33 +120,33 @@ impl ProducerStore {
     }
 
     fn take_idle(&mut self, id: ProducerId) -> Option<ProducerEntry> {
-        let producer = decode_entry(self.idle.get(&id.0.to_be_bytes())?);
-        self.idle.remove(&id.0.to_be_bytes());
+        let producer = decode_entry(self.packed_idle.get(&id.0.to_be_bytes())?);
+        self.packed_idle.remove(&id.0.to_be_bytes());
         Some(producer)
     }
 
     fn activate(&mut self, id: ProducerId, producer: ProducerEntry) {
         for _ in 0..PACKING_ATTEMPTS_MAX.min((self.active.len() + 1).saturating_sub(ACTIVE_MAX)) {
-            let after = (Bound::Excluded(ProducerId(self.last_considered)), Bound::Unbounded);
+            let after = (Bound::Excluded(ProducerId(self.packing_cursor)), Bound::Unbounded);
             let next = self.active.range(after).next().or_else(|| self.active.iter().next());
             let Some((&next_id, _)) = next else { break };
-            self.last_considered = next_id.0;
-            self.pack(next_id);
+            self.packing_cursor = next_id.0;
+            self.pack_as_idle(next_id);
         }
         self.active.insert(id, producer);
     }
 
     /// Packs an active producer, unless it is large.
-    fn pack(&mut self, id: ProducerId) {
-        if let Some(producer) = self.active.get(&id).filter(|producer| producer.is_small()) {
-            self.idle.insert(&id.0.to_be_bytes(), &encode(&EncodedProducer::from(producer)));
+    fn pack_as_idle(&mut self, id: ProducerId) {
+        if let Some(producer) = self.active.get(&id).filter(|producer| producer.fits_packed_block()) {
+            self.packed_idle.insert(&id.0.to_be_bytes(), &encode(&EncodedProducer::from(producer)));
             self.active.remove(&id);
         }
     }
 
     /// Returns the store's metadata and blocks for a checkpoint. The blocks are shared, not copied.
     pub(super) fn to_checkpoint(&self) -> (ProducerStoreCheckpoint, Vec<Bytes>) {
-        let blocks = [&self.idle, &self.ids_by_name].map(|map| map.blocks().collect::<Vec<_>>());
+        let blocks = [&self.packed_idle, &self.ids_by_name].map(|map| map.blocks().collect::<Vec<_>>());
         let checkpoint = ProducerStoreCheckpoint {
             active: self.active.iter().map(|(id, producer)| (*id, producer.into())).collect(),
             block_lengths: blocks.each_ref().map(|blocks| blocks.iter().map(Bytes::len).collect()),
@@ -161,17 +162,17 @@ impl ProducerStore {
         let ProducerStoreCheckpoint { active, block_lengths: [idle, ids_by_name] } = checkpoint;
         let mut store = Self {
             active: active.into_iter().map(|(id, producer)| (id, ProducerEntry::from(producer))).collect(),
-            idle: PackedMap::take_blocks(&mut blocks, idle)?,
-            ids_by_name: PackedMap::take_blocks(&mut blocks, ids_by_name)?,
-            last_considered: 0,
+            packed_idle: PackedMap::from_checkpoint_blocks(&mut blocks, idle)?,
+            ids_by_name: PackedMap::from_checkpoint_blocks(&mut blocks, ids_by_name)?,
+            packing_cursor: 0,
         };
-        let idle_names = store.idle.range(&[], None).map(|entry| decode::<&str>(entry.content));
+        let idle_names = store.packed_idle.range(&[], None).map(|entry| decode::<&str>(entry.content));
         let names = store.active.values().map(|producer| &*producer.name).chain(idle_names);
         let is_indexed = names.filter(|name| !name.is_empty()).count() == store.name_count()
             && store.ids_by_name.range(&[], None).all(|entry| {
                 store.name(decode(entry.content)).is_some_and(|name| name.as_bytes() == entry.key())
             });
-        store.active.clone().keys().for_each(|id| store.pack(*id));
+        store.active.clone().keys().for_each(|id| store.pack_as_idle(*id));
         (is_indexed && blocks.is_empty()).then_some(store)
     }
 }
@@ -188,7 +189,7 @@ mod tests {
         format!("orders/{id:08}")
     }
 
-    fn filled() -> ProducerStore {
+    fn filled_store() -> ProducerStore {
         let mut store = ProducerStore::default();
         for id in 1..=COUNT {
             let mut producer = ProducerEntry::new(name(id).into(), Offset(id));
@@ -200,15 +201,15 @@ mod tests {
 
     #[test]
     fn idle_producer_takes_less_than_a_hundred_bytes() {
-        let store = filled();
+        let store = filled_store();
         let bytes: usize = store.to_checkpoint().1.iter().map(Bytes::len).sum();
         assert_eq!(store.active.len(), ACTIVE_MAX);
-        assert!(bytes < 100 * store.idle.len(), "{bytes}");
+        assert!(bytes < 100 * store.packed_idle.len(), "{bytes}");
     }
 
     #[test]
     fn producers_keep_their_changes_when_they_are_packed_and_checkpointed() {
-        let mut store = filled();
+        let mut store = filled_store();
         for id in (1..=COUNT).map(ProducerId) {
             store.update(id, |producer| producer.apply_abort(Sequence(0), Sequence(id.0))).unwrap();
         }
@@ -220,7 +221,7 @@ mod tests {
         assert_eq!(store.named_ids("").collect::<Vec<_>>(), expected);
         assert_eq!(store.iter().count(), expected.len());
         for id in expected {
-            assert_eq!((store.id(&name(id.0)), store.name(id)), (Some(id), Some(&*name(id.0))));
+            assert_eq!((store.id_by_name(&name(id.0)), store.name(id)), (Some(id), Some(&*name(id.0))));
             assert_eq!(store.get(id).unwrap().describe(id).aborted, [(Sequence(0), Sequence(id.0))]);
         }
     }

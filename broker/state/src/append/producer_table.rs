@@ -21,7 +21,7 @@ use bytes::Bytes;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     self as wire, BatchLocation, BatchPosition, Epoch, Instance, Offset, ProducerId, Rejection,
-    RetireResponse, Sequence, batch::Batch, encoding::size_of,
+    RetireResponse, Sequence, batch::Batch, encoding::encoded_size,
 };
 use serde::{Deserialize, Serialize};
 
@@ -81,14 +81,15 @@ impl ProducerTable {
         instance: Instance,
         expected: Epoch,
     ) -> Result<OpenProducerDecision, Rejection> {
-        let Some((id, producer)) = self.store.id(name).and_then(|id| Some((id, self.store.get(id)?))) else {
+        let Some((id, producer)) = self.store.id_by_name(name).and_then(|id| Some((id, self.store.get(id)?)))
+        else {
             return if expected == Epoch(0) {
                 Ok(OpenProducerDecision::Create)
             } else {
                 Err(Rejection::Fenced { by: Epoch(0), at: Offset(0), next: Sequence(0) })
             };
         };
-        producer.check_retired()?;
+        producer.check_not_retired()?;
         if producer.instance == instance {
             return Ok(OpenProducerDecision::AlreadyOpen(producer.describe(id)));
         }
@@ -116,22 +117,23 @@ impl ProducerTable {
     }
 
     /// Returns whether `first` is the producer's next sequence number and `epoch` is its current epoch.
-    pub(crate) fn expects(&self, id: ProducerId, epoch: Epoch, first: Sequence) -> bool {
-        let is_expected = |producer: &ProducerEntry| (producer.epoch, producer.next) == (epoch, first);
-        self.store.get(id).is_some_and(|producer| !producer.retired && is_expected(&producer))
+    pub(crate) fn is_next_sequence(&self, id: ProducerId, epoch: Epoch, first: Sequence) -> bool {
+        let is_expected =
+            |producer: &ProducerEntry| (producer.epoch, producer.next_sequence) == (epoch, first);
+        self.store.get(id).is_some_and(|producer| !producer.is_retired && is_expected(&producer))
     }
 
     /// Returns the description of the producer with this name, if it exists.
     #[must_use]
     pub fn describe(&self, name: &str) -> Option<wire::ProducerInfo> {
-        self.describe_by_id(self.store.id(name)?)
+        self.describe_by_id(self.store.id_by_name(name)?)
     }
 
     /// Returns one page of at most `limit` producers in name order, starting at the name `from`.
     #[must_use]
     pub fn list(&self, from: &str, limit: u32) -> wire::ProducerPage {
         let all = self.store.named_ids(from).filter_map(|id| self.describe_by_id(id));
-        let (producers, next) = take_page(all, limit, size_of);
+        let (producers, next) = take_page(all, limit, encoded_size);
         wire::ProducerPage { producers, next: next.map(|next| next.name) }
     }
 
@@ -161,14 +163,14 @@ impl ProducerTable {
 
     /// Returns the location of a named producer's newest batch.
     pub(crate) fn last_batch(&self, id: ProducerId) -> Option<BatchLocation> {
-        Some(self.store.get(id)?.chain?.last)
+        Some(self.store.get(id)?.chain?.last_location)
     }
 
     /// Returns the last batch of the producer's first chain that may have a record at or after the offset `from`, and
     /// the offset at which its next chain starts, if there is one. Returns `None` if the name has no records.
     #[must_use]
     pub fn chain_from(&self, name: &str, from: Offset) -> Option<(BatchLocation, Option<Offset>)> {
-        let id = self.store.id(name)?;
+        let id = self.store.id_by_name(name)?;
         match self.index.find(id, from) {
             Some((_, until, last)) => Some((last, Some(until))),
             None => Some((self.last_batch(id)?, None)),
@@ -182,7 +184,7 @@ impl ProducerTable {
 
     /// Returns the hash of all producers and of their index.
     pub(crate) fn state_hash(&self) -> StateHash {
-        StateHash::of([self.state_hash.0, self.index.state_hash().0])
+        StateHash::of_numbers([self.state_hash.0, self.index.state_hash().0])
     }
 
     /// Returns the table's metadata and blocks for a checkpoint.
@@ -244,14 +246,15 @@ impl ProducerTable {
             if producer.name.is_empty() {
                 return None;
             }
-            let extended = producer.chain.and_then(|chain| chain.extended(location, chain_bytes_max));
+            let extended =
+                producer.chain.and_then(|chain| chain.with_batch_appended(location, chain_bytes_max));
             producer
                 .chain
                 .replace(extended.unwrap_or(BatchChain::new(location)))
                 .filter(|_| extended.is_none())
         });
         if let Some(full) = full {
-            self.index.insert((batch.producer(), position.offset, full.last));
+            self.index.insert((batch.producer(), position.offset, full.last_location));
         }
     }
 
@@ -268,7 +271,7 @@ impl ProducerTable {
     pub(crate) fn apply_retire(&mut self, id: ProducerId) -> RetireResponse {
         self.update_producer(id, |producer| {
             producer.apply_retire();
-            RetireResponse { next: producer.next }
+            RetireResponse { next: producer.next_sequence }
         })
     }
 

@@ -40,7 +40,7 @@ impl Principal {
     }
 
     /// Returns the name in the connection's certificate: the proxy's if there is one, and otherwise the principal's.
-    pub fn certificate(&self) -> &str {
+    pub fn certificate_name(&self) -> &str {
         self.impersonator.as_ref().unwrap_or(&self.name)
     }
 }
@@ -50,54 +50,57 @@ impl Principal {
 #[derive(Debug, Default)]
 pub struct AclTable {
     grants: BTreeMap<String, PrincipalGrants>,
-    limits: BTreeMap<String, Quotas>,
+    quotas: BTreeMap<String, Quotas>,
 }
 
 /// The permissions of one principal. Key grants are stored as ranges, because a transaction can touch thousands of keys
 /// and must not scan the rules for each.
 #[derive(Debug, Default)]
 pub(super) struct PrincipalGrants {
-    readable: KeyRanges,
-    writable: KeyRanges,
+    readable_keys: KeyRanges,
+    writable_keys: KeyRanges,
     /// The permissions for resources other than keys.
-    others: Vec<AclPermission>,
+    non_key_permissions: Vec<AclPermission>,
 }
 
 /// The grants of a principal without any rule.
-static NO_GRANTS: PrincipalGrants =
-    PrincipalGrants { readable: KeyRanges::EMPTY, writable: KeyRanges::EMPTY, others: Vec::new() };
+static NO_GRANTS: PrincipalGrants = PrincipalGrants {
+    readable_keys: KeyRanges::EMPTY,
+    writable_keys: KeyRanges::EMPTY,
+    non_key_permissions: Vec::new(),
+};
 
 impl PrincipalGrants {
     fn add(&mut self, grant: AclPermission) {
         match &grant {
             AclPermission::Keys { keys, write } => {
-                self.readable.add_keys(keys);
+                self.readable_keys.add_keys(keys);
                 if *write {
-                    self.writable.add_keys(keys);
+                    self.writable_keys.add_keys(keys);
                 }
                 return;
             }
-            AclPermission::Everything => self.writable.add_keys(&KeyRange::all()),
+            AclPermission::Everything => self.writable_keys.add_keys(&KeyRange::all()),
             _ => {}
         }
-        self.others.push(grant);
+        self.non_key_permissions.push(grant);
     }
 
     /// Returns whether these grants include `wanted`.
     pub(super) fn allows(&self, wanted: &AclPermission) -> bool {
         let covers_keys = match wanted {
             AclPermission::Keys { keys, write } => {
-                let granted = if *write { &self.writable } else { &self.readable };
-                granted.contains_all(any_kind::range(keys).as_ref().unwrap_or(keys))
+                let granted = if *write { &self.writable_keys } else { &self.readable_keys };
+                granted.contains_all(any_kind::range_without_kind(keys).as_ref().unwrap_or(keys))
             }
             _ => false,
         };
-        covers_keys || self.others.iter().any(|grant| grant.covers(wanted))
+        covers_keys || self.non_key_permissions.iter().any(|grant| grant.implies(wanted))
     }
 
     /// Returns whether the principal has no rule.
     pub(super) fn is_empty(&self) -> bool {
-        self.readable.is_empty() && self.others.is_empty()
+        self.readable_keys.is_empty() && self.non_key_permissions.is_empty()
     }
 }
 
@@ -106,19 +109,19 @@ pub(crate) type Quotas = BTreeMap<QuotaKind, u64>;
 
 impl AclTable {
     /// Builds the table from the keys of the rules. A rule that only a newer version understands grants nothing.
-    pub(crate) fn read(keys: impl Iterator<Item = Bytes>) -> Self {
+    pub(crate) fn from_rule_keys(keys: impl Iterator<Item = Bytes>) -> Self {
         let mut access = Self::default();
         for key in keys {
             match AclRule::from_key(&key) {
                 // If a quota is set several times, the lowest value applies.
                 Some((client, AclRule::Limit(quota, max))) => {
-                    let limits = access.limits.entry(client.to_owned()).or_default();
+                    let limits = access.quotas.entry(client.to_owned()).or_default();
                     limits.entry(quota).and_modify(|current| *current = max.min(*current)).or_insert(max);
                 }
                 Some((client, rule)) => {
                     let grants = access.grants.entry(client.to_owned()).or_default();
                     for grant in rule.permissions() {
-                        cpu_cost::spend(4);
+                        cpu_cost::charge_units(4);
                         grants.add(grant);
                     }
                 }
@@ -126,9 +129,10 @@ impl AclTable {
             }
         }
 
-        let fence_reports = any_kind::range(&Namespace::FENCE.all()).expect("the keys are in one namespace");
-        for grants in access.grants.values_mut().filter(|grants| !grants.writable.is_empty()) {
-            cpu_cost::spend(8);
+        let fence_reports =
+            any_kind::range_without_kind(&Namespace::FENCE.all()).expect("the keys are in one namespace");
+        for grants in access.grants.values_mut().filter(|grants| !grants.writable_keys.is_empty()) {
+            cpu_cost::charge_units(8);
             grants.add(AclPermission::Keys { keys: fence_reports.clone(), write: true });
         }
         access
@@ -140,20 +144,20 @@ impl AclTable {
     }
 
     /// Returns the quotas of a principal, or `None` if it has none.
-    pub fn limits(&self, client: &str) -> Option<&Quotas> {
-        self.limits.get(client)
+    pub fn quotas(&self, client: &str) -> Option<&Quotas> {
+        self.quotas.get(client)
     }
 
     /// Returns each principal that has a key size quota, with the keys that it may write and the quota in bytes.
     pub(crate) fn key_quotas(&self) -> impl Iterator<Item = (&str, &KeyRanges, u64)> + Clone {
         let limited =
-            self.limits.iter().filter_map(|(client, limits)| Some((client, limits.get(&QuotaKind::Keys)?)));
-        limited.map(|(client, limit)| (&client[..], &self.grants_of(client).writable, *limit))
+            self.quotas.iter().filter_map(|(client, limits)| Some((client, limits.get(&QuotaKind::Keys)?)));
+        limited.map(|(client, limit)| (&client[..], &self.grants_of(client).writable_keys, *limit))
     }
 
     /// Returns the keys that count towards a principal's key size quota, or `None` if it has no such quota.
     pub fn quota_keys_of(&self, client: &str) -> Option<&KeyRanges> {
-        self.limits(client)?.contains_key(&QuotaKind::Keys).then(|| &self.grants_of(client).writable)
+        self.quotas(client)?.contains_key(&QuotaKind::Keys).then(|| &self.grants_of(client).writable_keys)
     }
 
     /// Returns whether a principal has no ACL rule, and may therefore do nothing.

@@ -44,14 +44,14 @@ type AuditedChange = (&'static str, String);
 /// The auditable changes of one request. Changes beyond a limit are only counted.
 #[derive(Debug, Default)]
 pub struct AuditedChangeList {
-    listed: Vec<AuditedChange>,
+    changes: Vec<AuditedChange>,
     omitted_count: usize,
 }
 
 impl Extend<AuditedChange> for AuditedChangeList {
     fn extend<I: IntoIterator<Item = AuditedChange>>(&mut self, changes: I) {
         let mut changes = changes.into_iter();
-        self.listed.extend(changes.by_ref().take(CHANGES_MAX - self.listed.len()));
+        self.changes.extend(changes.by_ref().take(CHANGES_MAX - self.changes.len()));
         self.omitted_count += changes.count();
     }
 }
@@ -86,7 +86,7 @@ impl StateMachine {
             let change = match effect {
                 EntryEffect::Commit(done) => {
                     done.op
-                        .written
+                        .key_writes
                         .iter()
                         .for_each(|written| self.collect_key_changes(written, &mut changes));
                     let unfenced = done.op.fences.iter().filter(|(_, lease)| lease.is_none());
@@ -157,7 +157,7 @@ impl StateMachine {
     /// Collects the changes of deleting a range of reserved keys that starts at `from`.
     fn collect_range_deletion(&self, keys: &KeyRange, from: &[u8], changes: &mut AuditedChangeList) {
         let mut audited = vec![kinds::ACL_RULE.all(), kinds::GROUP_OFFSET.all()];
-        match any_kind::range(keys).and(any_kind::namespace_prefix(from)) {
+        match any_kind::range_without_kind(keys).and(any_kind::namespace_prefix(from)) {
             Some(namespace) => {
                 audited.push(KeyRange::prefix([namespace, kinds::DEFINITION.as_bytes(), b"\0"].concat()));
             }
@@ -166,9 +166,9 @@ impl StateMachine {
         }
 
         for deleted in audited.iter().filter_map(|audited| audited.intersection(keys)) {
-            let keys = self.kv.select(&deleted, self.kv.revision(), false).map(|(key, _)| key);
-            let listed: Vec<_> = keys.take(CHANGES_MAX - changes.listed.len()).collect();
-            changes.omitted_count += self.kv.count_in(&deleted) - listed.len();
+            let keys = self.kv.scan_at_revision(&deleted, self.kv.revision(), false).map(|(key, _)| key);
+            let listed: Vec<_> = keys.take(CHANGES_MAX - changes.changes.len()).collect();
+            changes.omitted_count += self.kv.count_in_range(&deleted) - listed.len();
             changes.extend(listed.iter().filter_map(|key| audited_change(key, KeyEvent::Deleted)));
         }
     }
@@ -182,7 +182,7 @@ impl StateMachine {
         at_ms: i64,
         changes: AuditedChangeList,
     ) -> Option<EntryEffect> {
-        let AuditedChangeList { listed: mut changes, omitted_count: others } = changes;
+        let AuditedChangeList { mut changes, omitted_count: others } = changes;
         changes.extend((others > 0).then(|| ("and others", format!("{others} more"))));
         if changes.is_empty() {
             return None;
@@ -207,12 +207,12 @@ impl StateMachine {
             values.extend(value);
         }
         let surplus =
-            (kv.count_in(&kinds::AUDIT_ENTRY.all()) + changes.len()).saturating_sub(AUDIT_ENTRIES_MAX);
+            (kv.count_in_range(&kinds::AUDIT_ENTRY.all()) + changes.len()).saturating_sub(AUDIT_ENTRIES_MAX);
         let oldest = kv.iter_live(kinds::AUDIT_ENTRY).take(surplus).map(|(key, _)| key);
         written.extend(oldest.map(|key| KeyWrite::Delete { keys: KeyRange::One(key), count: 1 }));
-        let commit = Commit::internal(at, written, values.into());
+        let commit = Commit::new_internal(at, written, values.into());
         let effect = EntryEffect::Commit(LoggedOp { op: commit, assignment: () });
-        debug_assert!(effect.bytes() <= AUDIT_BYTES_MAX, "space was reserved for the audit records");
+        debug_assert!(effect.encoded_bytes() <= AUDIT_BYTES_MAX, "space was reserved for the audit records");
         Some(effect)
     }
 }

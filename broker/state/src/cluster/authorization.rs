@@ -52,7 +52,7 @@ impl RequiredPermission {
 
     /// Returns the requirement to read these keys.
     #[must_use]
-    pub fn read(keys: &KeyRange) -> Self {
+    pub fn read_keys(keys: &KeyRange) -> Self {
         Self::Grant(AclPermission::Keys { keys: keys.clone(), write: false })
     }
 
@@ -64,7 +64,7 @@ impl RequiredPermission {
 
     /// Returns the requirements to append this batch.
     #[must_use]
-    pub fn append(batch: &Batch) -> Vec<Self> {
+    pub fn append_batch(batch: &Batch) -> Vec<Self> {
         match batch.topic() {
             Some(name) => vec![Self::Producer(batch.producer()), Self::topic(TopicAccess::Append, name)],
             None => vec![Self::Append(batch.producer())],
@@ -75,7 +75,7 @@ impl RequiredPermission {
         Self::Grant(AclPermission::Topics(access, name.into()))
     }
 
-    fn write(keys: KeyRange) -> Self {
+    fn write_keys(keys: KeyRange) -> Self {
         Self::Grant(AclPermission::Keys { keys, write: true })
     }
 
@@ -91,8 +91,8 @@ impl RequiredPermission {
 impl Operation {
     /// Returns the permissions that the operation requires.
     #[must_use]
-    pub fn required_access(&self) -> Vec<RequiredPermission> {
-        let mut needs = self.resource_access();
+    pub fn required_permissions(&self) -> Vec<RequiredPermission> {
+        let mut needs = self.resource_permissions();
         // Every write adds a log entry, so it requires at least one rule. The exception is a client that ends its own
         // session.
         if !matches!(self, Self::Revoke(_)) {
@@ -101,11 +101,11 @@ impl Operation {
         needs
     }
 
-    fn resource_access(&self) -> Vec<RequiredPermission> {
+    fn resource_permissions(&self) -> Vec<RequiredPermission> {
         vec![match self {
-            Self::Append(write) => return RequiredPermission::append(&write.batch),
+            Self::Append(write) => return RequiredPermission::append_batch(&write.batch),
             Self::ChangeTopic(request) => RequiredPermission::topic(TopicAccess::Manage, &request.name),
-            Self::Txn(transaction) => return transaction_access(transaction),
+            Self::Txn(transaction) => return transaction_permissions(transaction),
             Self::OpenProducer(open) => RequiredPermission::producer_name(&open.name),
             Self::Resolve(request) => RequiredPermission::Producer(request.producer),
             Self::Annotate(request) => RequiredPermission::Producer(request.producer),
@@ -116,7 +116,7 @@ impl Operation {
             }
             Self::OpenSession(request) => RequiredPermission::any_rule(match request.purpose {
                 SessionPurpose::Writer => AclRule::AppendLog,
-                SessionPurpose::Lock => AclRule::using(Namespace::LOCK, "*"),
+                SessionPurpose::Lock => AclRule::for_objects(Namespace::LOCK, "*"),
                 SessionPurpose::Lease => AclRule::Write(String::new()),
             }),
             Self::Retain(request) if request.history_ms.is_none() => {
@@ -140,7 +140,7 @@ impl Operation {
 
 /// Returns the permissions that a read-only request requires.
 #[must_use]
-pub fn required_read_access(request: &Request) -> Vec<RequiredPermission> {
+pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
     vec![match request {
         // No permission is needed: the brokers send their status and members to every client that connects.
         Request::GetStatus(_) | Request::ListMembers(_) => return Vec::new(),
@@ -156,9 +156,9 @@ pub fn required_read_access(request: &Request) -> Vec<RequiredPermission> {
         Request::ListTopics(request) if request.limit == 1 => {
             RequiredPermission::any_rule(AclRule::Topic(TopicAccess::Read, (&*request.from).into()))
         }
-        Request::Range(request) => RequiredPermission::read(&request.query.keys),
-        Request::Watch(request) => RequiredPermission::read(&request.keys),
-        Request::ListGroups(request) => RequiredPermission::read(&request.keys),
+        Request::Range(request) => RequiredPermission::read_keys(&request.query.keys),
+        Request::Watch(request) => RequiredPermission::read_keys(&request.keys),
+        Request::ListGroups(request) => RequiredPermission::read_keys(&request.keys),
         Request::Resolve(request) => RequiredPermission::Producer(request.producer),
         // Any principal with an ACL rule may query the time to live of one lease. Listing its keys needs more
         // permissions.
@@ -184,10 +184,10 @@ pub fn required_read_access(request: &Request) -> Vec<RequiredPermission> {
     }]
 }
 
-fn transaction_access(transaction: &Transaction) -> Vec<RequiredPermission> {
+fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission> {
     let request = &transaction.request;
     let of_scope = |scope: &FenceScope| match scope {
-        FenceScope::Prefix(prefix) => RequiredPermission::write(KeyRange::prefix(prefix.clone())),
+        FenceScope::Prefix(prefix) => RequiredPermission::write_keys(KeyRange::prefix(prefix.clone())),
         FenceScope::Producer(name) => RequiredPermission::producer_name(name),
         FenceScope::Topic(name) => RequiredPermission::topic(TopicAccess::Append, name),
         FenceScope::Log => RequiredPermission::EVERYTHING,
@@ -197,21 +197,21 @@ fn transaction_access(transaction: &Transaction) -> Vec<RequiredPermission> {
     if request.idempotency_key.is_none() {
         needs.push(RequiredPermission::Producer(request.producer));
     }
-    needs.extend(request.when.iter().filter_map(Compare::keys).map(RequiredPermission::read));
-    for (branch, batches) in [true, false].map(|holds| transaction.branch(holds)) {
-        needs.extend(batches.iter().flat_map(RequiredPermission::append));
+    needs.extend(request.when.iter().filter_map(Compare::keys).map(RequiredPermission::read_keys));
+    for (branch, batches) in [true, false].map(|holds| transaction.selected_branch(holds)) {
+        needs.extend(batches.iter().flat_map(RequiredPermission::append_batch));
         for step in &branch.ops {
             match step {
-                Op::Get(query) => needs.push(RequiredPermission::read(&query.keys)),
+                Op::Get(query) => needs.push(RequiredPermission::read_keys(&query.keys)),
                 Op::Put { key, lease, .. } => {
-                    needs.push(RequiredPermission::write(KeyRange::One(key.clone())));
+                    needs.push(RequiredPermission::write_keys(KeyRange::One(key.clone())));
                     needs.extend(lease.map(|lease| RequiredPermission::Producer(lease.into())));
                 }
                 Op::Add { key, .. } => {
                     let key = KeyRange::One(key.clone());
-                    needs.extend([RequiredPermission::read(&key), RequiredPermission::write(key)]);
+                    needs.extend([RequiredPermission::read_keys(&key), RequiredPermission::write_keys(key)]);
                 }
-                Op::Delete { keys, .. } => needs.push(RequiredPermission::write(keys.clone())),
+                Op::Delete { keys, .. } => needs.push(RequiredPermission::write_keys(keys.clone())),
                 Op::Fence { scope, lease } => {
                     needs.extend([of_scope(scope), RequiredPermission::Producer((*lease).into())]);
                 }
@@ -315,5 +315,5 @@ pub(crate) fn is_owned_by(Instance(bytes): Instance, principal: &Principal) -> b
 
 /// Returns the digest of the certificate's name, which prefixes the instance ids of the sessions that it opens.
 pub fn certificate_digest(principal: &Principal) -> [u8; 8] {
-    xxh3_64(principal.certificate().as_bytes()).to_le_bytes()
+    xxh3_64(principal.certificate_name().as_bytes()).to_le_bytes()
 }

@@ -55,7 +55,7 @@ pub struct Member {
     /// SHA-256 of the broker's first certificate in DER form. Brokers no longer check it, because certificates can be
     /// renewed.
     #[serde(with = "byte_array_serde")]
-    pub certificate: [u8; 32],
+    pub certificate_fingerprint: [u8; 32],
 }
 
 /// The default of [`ClusterWideSettings::producers_max`].
@@ -69,7 +69,7 @@ const CHAIN_BYTES_MAX: u32 = 256 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterWideSettings {
     /// Feature level at which the cluster starts.
-    pub level: u16,
+    pub feature_level: u16,
     /// Maximum number of names in the producer table. The table never evicts a name: when it is full, it rejects new
     /// names.
     pub producers_max: u64,
@@ -83,7 +83,7 @@ pub struct ClusterWideSettings {
 impl Default for ClusterWideSettings {
     fn default() -> Self {
         Self {
-            level: FEATURE_LEVEL,
+            feature_level: FEATURE_LEVEL,
             producers_max: PRODUCERS_MAX,
             topics_max: TOPICS_MAX,
             chain_bytes_max: CHAIN_BYTES_MAX,
@@ -118,7 +118,7 @@ pub enum InitialConfigError {
     /// Two members share a value that must be unique.
     #[error("members {first} and {second} have the same {what}")]
     Duplicate {
-        /// The kind of value: `id`, `address` or `certificate`.
+        /// The kind of value: `id`, `address` or `certificate_fingerprint`.
         what: &'static str,
         /// The first of the two members.
         first: BrokerId,
@@ -212,8 +212,8 @@ impl InitialClusterConfig {
     #[must_use]
     pub fn checkpoint(&self, cluster: ClusterId) -> Checkpoint {
         let sections = self.encode().into_iter().map(|(id, content)| FileSection::new(id, content)).collect();
-        let EntryId { index, term, chain } = EntryId::start(&cluster.0);
-        Checkpoint { index, term, chain, sections }
+        let EntryId { index, term, chained_crc } = EntryId::before_first_entry(&cluster.0);
+        Checkpoint { index, term, chained_crc, sections }
     }
 
     /// Decodes the sections that [`encode`](Self::encode) wrote.
@@ -243,7 +243,7 @@ fn find_duplicate(a: &Member, b: &Member) -> Option<InitialConfigError> {
         "id"
     } else if a.address == b.address {
         "address"
-    } else if a.certificate == b.certificate {
+    } else if a.certificate_fingerprint == b.certificate_fingerprint {
         "certificate"
     } else {
         return None;
@@ -288,8 +288,8 @@ mod tests {
     use super::*;
 
     fn member(id: u64) -> Member {
-        let certificate = [u8::try_from(id).unwrap(); 32];
-        Member { id: BrokerId(id), address: format!("127.0.0.1:{}", 7400 + id), certificate }
+        let certificate_fingerprint = [u8::try_from(id).unwrap(); 32];
+        Member { id: BrokerId(id), address: format!("127.0.0.1:{}", 7400 + id), certificate_fingerprint }
     }
 
     fn decode(sections: &[(u32, Bytes)]) -> Result<InitialClusterConfig, InitialConfigError> {
@@ -327,7 +327,7 @@ mod tests {
         assert_eq!(new(vec![]), InitialConfigError::NoMembers);
         assert_eq!(new(vec![member(0)]), InitialConfigError::ReservedId);
         assert_eq!(new((1..=65).map(member).collect()), InitialConfigError::TooManyMembers { found: 65 });
-        let same_certificate = Member { certificate: [1; 32], ..member(2) };
+        let same_certificate = Member { certificate_fingerprint: [1; 32], ..member(2) };
         let (first, second) = (BrokerId(1), BrokerId(2));
         assert_eq!(
             new(vec![member(1), same_certificate]),

@@ -17,7 +17,7 @@
 //!
 //! A broker that restarts may not know that the joint configuration has ended, and then needs the votes of the old
 //! voters. A voter that has left therefore stays reachable as a learner. It is removed once a majority has the leader's
-//! next entry on disk, which proves that the joint configuration has ended (`inferred_commit` in
+//! next entry on disk, which proves that the joint configuration has ended (`inferred_commit_index` in
 //! `replica/raft_storage.rs`).
 //!
 //! Member ids increase and are never reused, so `highest_id` is enough to distinguish a removed broker from one that
@@ -51,7 +51,7 @@ pub struct MemberEntry {
 ///    replaces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMembership {
-    list: Vec<MemberEntry>,
+    entries: Vec<MemberEntry>,
     highest_id: BrokerId,
 }
 
@@ -61,20 +61,20 @@ impl ClusterMembership {
     pub fn initial(initial_config: &InitialClusterConfig) -> Self {
         let to_entry =
             |member: &Member| MemberEntry { member: member.clone(), role: MemberRole::Voter, replaces: None };
-        let list: Vec<_> = initial_config.members().iter().map(to_entry).collect();
-        let highest_id = list.last().map_or(BrokerId(0), |last| last.member.id);
-        Self { list, highest_id }
+        let entries: Vec<_> = initial_config.members().iter().map(to_entry).collect();
+        let highest_id = entries.last().map_or(BrokerId(0), |last| last.member.id);
+        Self { entries, highest_id }
     }
 
     /// Iterates over all members, in ascending order of id.
     pub fn iter(&self) -> impl Iterator<Item = &MemberEntry> {
-        self.list.iter()
+        self.entries.iter()
     }
 
     /// Returns the member with this id, if there is one.
     #[must_use]
     pub fn get(&self, id: BrokerId) -> Option<&MemberEntry> {
-        self.list.iter().find(|entry| entry.member.id == id)
+        self.entries.iter().find(|entry| entry.member.id == id)
     }
 
     /// Returns the highest id that any broker of this cluster ever had.
@@ -91,23 +91,23 @@ impl ClusterMembership {
 
     /// Returns the members that are voters once any joint configuration ends.
     pub fn voters(&self) -> impl Iterator<Item = BrokerId> {
-        self.with_roles(&[MemberRole::Voter, MemberRole::Joining])
+        self.ids_with_roles(&[MemberRole::Voter, MemberRole::Joining])
     }
 
     /// Returns whether the configuration is joint.
     #[must_use]
     pub fn is_joint(&self) -> bool {
-        self.with_roles(&[MemberRole::Joining, MemberRole::Leaving]).next().is_some()
+        self.ids_with_roles(&[MemberRole::Joining, MemberRole::Leaving]).next().is_some()
     }
 
     /// Returns whether a membership change is in progress, which the leader still has to finalize.
     #[must_use]
     pub fn is_changing(&self) -> bool {
-        self.with_roles(&[MemberRole::Joining, MemberRole::Leaving, MemberRole::Left]).next().is_some()
+        self.ids_with_roles(&[MemberRole::Joining, MemberRole::Leaving, MemberRole::Left]).next().is_some()
     }
 
     /// Returns the ids of the members that have one of these roles.
-    pub fn with_roles(&self, roles: &[MemberRole]) -> impl Iterator<Item = BrokerId> {
+    pub fn ids_with_roles(&self, roles: &[MemberRole]) -> impl Iterator<Item = BrokerId> {
         self.iter().filter(|entry| roles.contains(&entry.role)).map(|entry| entry.member.id)
     }
 
@@ -138,7 +138,7 @@ impl ClusterMembership {
                 if id <= self.highest_id {
                     return reject(MembershipError::IdAlreadyUsed { newest: self.highest_id });
                 }
-                if self.list.len() >= MEMBERS_MAX {
+                if self.entries.len() >= MEMBERS_MAX {
                     return reject(MembershipError::TooManyMembers { limit: MEMBERS_MAX as u64 });
                 }
                 if let Some(replaces) = replaces.filter(|replaces| self.get(*replaces).is_none()) {
@@ -147,11 +147,11 @@ impl ClusterMembership {
                         reason: MembershipError::UnknownMember,
                     });
                 }
-                let member = Member { id, address: address.clone(), certificate: *certificate };
+                let member = Member { id, address: address.clone(), certificate_fingerprint: *certificate };
                 if let Some(by) = self.find_conflict(&member, *replaces) {
                     return reject(MembershipError::Conflict { by });
                 }
-                after.list.push(MemberEntry { member, role: MemberRole::Learner, replaces: *replaces });
+                after.entries.push(MemberEntry { member, role: MemberRole::Learner, replaces: *replaces });
                 after.highest_id = id;
             }
             (_, None) => return reject(MembershipError::UnknownMember),
@@ -184,7 +184,7 @@ impl ClusterMembership {
     fn is_already_applied(&self, request: &ChangeMemberRequest) -> bool {
         match (&request.change, self.get(request.member)) {
             (MemberChange::Add { certificate, .. }, Some(existing)) => {
-                existing.member.certificate == *certificate
+                existing.member.certificate_fingerprint == *certificate
             }
             // The state machine does not know the leader, so a leadership transfer to any voter counts as applied here.
             // See `membership.rs`.
@@ -205,29 +205,30 @@ impl ClusterMembership {
         let shares = |other: &&MemberEntry| {
             let other = &other.member;
             let has_address = other.address == member.address && replaces != Some(other.id);
-            other.id != member.id && (has_address || other.certificate == member.certificate)
+            other.id != member.id
+                && (has_address || other.certificate_fingerprint == member.certificate_fingerprint)
         };
         self.iter().find(shares).map(|other| other.member.id)
     }
 
     /// Removes a learner immediately, or marks a voter as leaving at the end of the joint configuration.
     fn start_removal(&mut self, id: BrokerId) {
-        self.list.retain(|entry| entry.member.id != id || !matches!(entry.role, MemberRole::Learner));
+        self.entries.retain(|entry| entry.member.id != id || !matches!(entry.role, MemberRole::Learner));
         self.update_member(id, |voter| voter.role = MemberRole::Leaving);
     }
 
     fn update_member(&mut self, id: BrokerId, change: impl FnOnce(&mut MemberEntry)) {
-        if let Some(entry) = self.list.iter_mut().find(|entry| entry.member.id == id) {
+        if let Some(entry) = self.entries.iter_mut().find(|entry| entry.member.id == id) {
             change(entry);
         }
     }
 
     /// Returns the membership after the next `LeaveJoint`: joining members become voters, leaving members have left,
     /// and members that had left are removed.
-    pub fn finalized(&self) -> Self {
+    pub fn after_leave_joint(&self) -> Self {
         let mut after = self.clone();
-        after.list.retain(|entry| entry.role != MemberRole::Left);
-        for entry in &mut after.list {
+        after.entries.retain(|entry| entry.role != MemberRole::Left);
+        for entry in &mut after.entries {
             entry.role = match entry.role {
                 MemberRole::Joining => MemberRole::Voter,
                 MemberRole::Leaving => MemberRole::Left,
@@ -244,24 +245,24 @@ mod tests {
     use crate::cluster::initial_state::ClusterWideSettings;
 
     fn member(id: u64) -> Member {
-        let certificate = [u8::try_from(id).unwrap(); 32];
-        Member { id: BrokerId(id), address: format!("broker-{id}:7400"), certificate }
+        let certificate_fingerprint = [u8::try_from(id).unwrap(); 32];
+        Member { id: BrokerId(id), address: format!("broker-{id}:7400"), certificate_fingerprint }
     }
 
-    fn three() -> ClusterMembership {
+    fn three_voters() -> ClusterMembership {
         ClusterMembership::initial(
             &InitialClusterConfig::new((1..=3).map(member).collect(), ClusterWideSettings::default())
                 .unwrap(),
         )
     }
 
-    fn add(id: u64, replaces: Option<u64>) -> ChangeMemberRequest {
-        let Member { id, address, certificate } = member(id);
+    fn add_request(id: u64, replaces: Option<u64>) -> ChangeMemberRequest {
+        let Member { id, address, certificate_fingerprint: certificate } = member(id);
         let change = MemberChange::Add { address, certificate, replaces: replaces.map(BrokerId) };
         ChangeMemberRequest { member: id, change }
     }
 
-    fn change(id: u64, change: MemberChange) -> ChangeMemberRequest {
+    fn change_request(id: u64, change: MemberChange) -> ChangeMemberRequest {
         ChangeMemberRequest { member: BrokerId(id), change }
     }
 
@@ -279,81 +280,86 @@ mod tests {
     #[test]
     fn new_member_replaces_a_voter_through_joint_consensus() {
         use MemberRole::{Joining, Learner, Leaving, Left, Voter};
-        let learning = three().with_change(&add(4, Some(2))).unwrap().unwrap();
+        let learning = three_voters().with_change(&add_request(4, Some(2))).unwrap().unwrap();
         assert_eq!(roles(&learning), [(1, Voter), (2, Voter), (3, Voter), (4, Learner)]);
         assert!(!learning.is_joint());
-        let joint = learning.with_change(&change(4, MemberChange::Promote)).unwrap().unwrap();
+        let joint = learning.with_change(&change_request(4, MemberChange::Promote)).unwrap().unwrap();
         assert_eq!(roles(&joint), [(1, Voter), (2, Leaving), (3, Voter), (4, Joining)]);
         assert_eq!(
-            rejection_reason(joint.with_change(&change(3, MemberChange::Remove))),
+            rejection_reason(joint.with_change(&change_request(3, MemberChange::Remove))),
             MembershipError::ChangeInProgress
         );
-        let left = joint.finalized();
+        let left = joint.after_leave_joint();
         assert_eq!(roles(&left), [(1, Voter), (2, Left), (3, Voter), (4, Voter)]);
         assert!(!left.is_joint() && !left.has_left(BrokerId(2)));
         assert_eq!(
-            rejection_reason(left.with_change(&change(3, MemberChange::Remove))),
+            rejection_reason(left.with_change(&change_request(3, MemberChange::Remove))),
             MembershipError::ChangeInProgress
         );
-        let settled = left.finalized();
+        let settled = left.after_leave_joint();
         assert_eq!(roles(&settled), [(1, Voter), (3, Voter), (4, Voter)]);
         assert!(settled.has_left(BrokerId(2)) && !settled.has_left(BrokerId(5)));
     }
 
     #[test]
     fn repeating_a_membership_change_is_a_no_op() {
-        let mut members = three();
+        let mut members = three_voters();
         let steps = [
-            add(4, None),
-            change(4, MemberChange::Promote),
-            change(1, MemberChange::Remove),
-            change(2, MemberChange::SetAddress { address: "elsewhere:7400".into() }),
+            add_request(4, None),
+            change_request(4, MemberChange::Promote),
+            change_request(1, MemberChange::Remove),
+            change_request(2, MemberChange::SetAddress { address: "elsewhere:7400".into() }),
         ];
         for step in steps {
             let after = members.with_change(&step).unwrap().expect("it changes something");
             assert_eq!(after.with_change(&step), Ok(None), "{step:?}, before it is finalized");
             assert_eq!(
-                after.finalized().with_change(&step),
+                after.after_leave_joint().with_change(&step),
                 Ok(None),
                 "{step:?}, before the leaving member is removed"
             );
-            members = after.finalized().finalized();
+            members = after.after_leave_joint().after_leave_joint();
             assert_eq!(members.with_change(&step), Ok(None), "{step:?}");
         }
     }
 
     #[test]
     fn invalid_membership_changes_are_rejected() {
-        let members = three();
+        let members = three_voters();
         assert_eq!(
-            rejection_reason(members.with_change(&change(9, MemberChange::Promote))),
+            rejection_reason(members.with_change(&change_request(9, MemberChange::Promote))),
             MembershipError::UnknownMember
         );
         assert_eq!(
-            rejection_reason(members.with_change(&change(9, MemberChange::Remove))),
+            rejection_reason(members.with_change(&change_request(9, MemberChange::Remove))),
             MembershipError::UnknownMember
         );
-        let stranger = ChangeMemberRequest { member: BrokerId(3), ..add(4, None) };
+        let stranger = ChangeMemberRequest { member: BrokerId(3), ..add_request(4, None) };
         assert_eq!(
             rejection_reason(members.with_change(&stranger)),
             MembershipError::Conflict { by: BrokerId(3) }
         );
-        let moved = change(3, MemberChange::SetAddress { address: member(1).address });
+        let moved = change_request(3, MemberChange::SetAddress { address: member(1).address });
         assert_eq!(
             rejection_reason(members.with_change(&moved)),
             MembershipError::Conflict { by: BrokerId(1) }
         );
         let without = |members: &ClusterMembership, id| {
-            members.with_change(&change(id, MemberChange::Remove)).unwrap().unwrap().finalized().finalized()
+            members
+                .with_change(&change_request(id, MemberChange::Remove))
+                .unwrap()
+                .unwrap()
+                .after_leave_joint()
+                .after_leave_joint()
         };
         let two = without(&members, 3);
         assert_eq!(
-            rejection_reason(two.with_change(&add(3, None))),
+            rejection_reason(two.with_change(&add_request(3, None))),
             MembershipError::IdAlreadyUsed { newest: BrokerId(3) }
         );
         let one = without(&two, 2);
         assert_eq!(
-            rejection_reason(one.with_change(&change(1, MemberChange::Remove))),
+            rejection_reason(one.with_change(&change_request(1, MemberChange::Remove))),
             MembershipError::LastVoter
         );
     }

@@ -23,17 +23,17 @@ impl StateMachine {
     /// Checks that the principal's quota allows one more session. Sessions that a proxy opens for its clients count
     /// against the proxy.
     pub fn check_lease_quota(&self, principal: &Principal) -> Result<(), Rejection> {
-        let limits = self.kv().acl().limits(principal.certificate());
+        let limits = self.kv().acl().quotas(principal.certificate_name());
         match limits.and_then(|limits| limits.get(&QuotaKind::Leases)) {
             Some(max)
                 if self
                     .sessions()
-                    .with_instance_prefix(certificate_digest(principal))
+                    .ids_with_instance_prefix(certificate_digest(principal))
                     .take(*max as usize)
                     .count() as u64
                     == *max =>
             {
-                Err(quota_exceeded(principal.certificate(), QuotaKind::Leases, *max, RETRY_AFTER_MS))
+                Err(quota_exceeded(principal.certificate_name(), QuotaKind::Leases, *max, RETRY_AFTER_MS))
             }
             _ => Ok(()),
         }
@@ -44,15 +44,15 @@ impl StateMachine {
     pub fn check_key_quota(&self, principal: &Principal, effects: &[EntryEffect]) -> Result<(), Rejection> {
         let access = self.kv().acl();
         let (Some(keys), Some(limits)) =
-            (access.quota_keys_of(&principal.name), access.limits(&principal.name))
+            (access.quota_keys_of(&principal.name), access.quotas(&principal.name))
         else {
             return Ok(());
         };
         let max = limits[&QuotaKind::Keys];
         let mut after = self.kv().clone();
         for effect in effects {
-            if let EntryEffect::Commit(LoggedOp { op: Commit { written, values, .. }, .. }) = effect {
-                after.apply(written, values, 0, 0);
+            if let EntryEffect::Commit(LoggedOp { op: Commit { key_writes, values, .. }, .. }) = effect {
+                after.apply(key_writes, values, 0, 0);
             }
         }
         let bytes = after.quota_bytes_used(keys);

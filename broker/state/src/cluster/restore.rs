@@ -41,7 +41,8 @@ impl StateMachine {
         &self,
         members: Vec<Member>,
     ) -> Result<InitialClusterConfig, InitialConfigError> {
-        let settings = ClusterWideSettings { level: self.level, ..*self.initial_config.settings() };
+        let settings =
+            ClusterWideSettings { feature_level: self.feature_level, ..*self.initial_config.settings() };
         InitialClusterConfig::new(members, settings)
     }
 
@@ -49,21 +50,23 @@ impl StateMachine {
     /// topic. A restore to an earlier point must not bring them back. It does undo a later trim or deletion of a topic
     /// for the extents that are still in the log.
     pub fn apply_later_trims(&mut self, later: &Self) {
-        let first = later.first.min(self.end);
+        let first = later.first_offset.min(self.end_offset);
         for (name, topic) in self.topics.clone().iter_from("") {
             let trimmed =
-                topic.extents_from(topic.first()).take_while(|extent| extent.first_log_offset < first);
+                topic.extents_from(topic.first_offset()).take_while(|extent| extent.first_log_offset < first);
             let Some(last_trimmed) = trimmed.last() else { continue };
             let kept = later.topics.get(name).filter(|kept| kept.id() == topic.id());
             self.topics.update(name, |topic| {
-                topic.trim(kept.map_or(last_trimmed.end, |kept| kept.first().min(last_trimmed.end)));
+                topic.trim(kept.map_or(last_trimmed.end_offset, |kept| {
+                    kept.first_offset().min(last_trimmed.end_offset)
+                }));
                 // The topic may have kept its records only because of a later change of its retention.
                 if let Some(kept) = kept.filter(|_| topic.retention() == TopicRetention::Log) {
                     topic.set_retention(kept.retention());
                 }
             });
         }
-        (self.first, self.trim_target) = (self.first.max(first), self.trim_target.max(first));
+        (self.first_offset, self.trim_target) = (self.first_offset.max(first), self.trim_target.max(first));
     }
 
     /// Turns this state into the initial state of a new cluster with this configuration: ends all sessions, and

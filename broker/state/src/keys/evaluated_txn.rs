@@ -22,25 +22,25 @@ pub struct Commit {
     /// The producer's epoch.
     pub epoch: Epoch,
     /// The transaction's first sequence number.
-    pub first: Sequence,
+    pub first_sequence: Sequence,
     /// Number of sequence numbers that the transaction uses, excluding those of its records.
-    pub count: u32,
+    pub sequence_count: u32,
     /// Number of batches that the transaction appends. They directly follow this effect.
-    pub batches: u16,
+    pub batch_count: u16,
     /// The lowest sequence number that the producer may still retry.
-    pub settled: Sequence,
+    pub first_unacked: Sequence,
     /// The idempotency key of a transaction without a producer. The fields above are then 0.
     pub idempotency_key: Option<IdempotencyKey>,
     /// Digest of the whole request. A retry has the same digest.
-    pub digest: [u8; 16],
+    pub request_digest: [u8; 16],
     /// The revision at which the leader evaluated the transaction.
-    pub at: Revision,
+    pub base_revision: Revision,
     /// Zero-based index of the compare that failed, if any.
     pub failed_compare: Option<u32>,
     /// The result of the first delete or add op: the number of deleted keys, or the new sum.
     pub numeric_result: u64,
     /// The writes to keys, in the order of the ops.
-    pub written: Vec<KeyWrite>,
+    pub key_writes: Vec<KeyWrite>,
     /// The scopes that the transaction fences, each with the holder's lease; `None` removes the fence. The fencing
     /// token is the revision that the transaction creates.
     pub fences: Vec<(FenceScope, Option<ProducerId>)>,
@@ -49,17 +49,17 @@ pub struct Commit {
     pub values: Bytes,
     /// Byte offset of the values in the entry's data.
     #[serde(skip)]
-    pub values_at: usize,
+    pub values_byte_offset: usize,
 }
 
 /// A summary of a committed transaction, from which the leader can respond to a duplicate even if the keys that it read
 /// are no longer readable. The fields are those of [`Commit`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnOutcome {
-    pub(crate) at: Revision,
+    pub(crate) base_revision: Revision,
     pub(crate) failed_compare: Option<u32>,
     /// Whether the transaction created a new revision.
-    pub(crate) writes: bool,
+    pub(crate) has_writes: bool,
     pub(crate) numeric_result: u64,
 }
 
@@ -67,7 +67,12 @@ impl TxnOutcome {
     /// Returns the outcome's contribution to the state hash.
     pub(crate) fn state_hash(self) -> StateHash {
         let failed_compare = self.failed_compare.map_or(0, |failed_compare| u64::from(failed_compare) + 1);
-        StateHash::of([self.at.0, failed_compare, self.writes.into(), self.numeric_result])
+        StateHash::of_numbers([
+            self.base_revision.0,
+            failed_compare,
+            self.has_writes.into(),
+            self.numeric_result,
+        ])
     }
 }
 
@@ -76,32 +81,32 @@ impl Commit {
     pub(crate) const OPCODE: u16 = 0x4002;
 
     /// Creates a commit that no client requested, such as an audit record or a key imported from another system.
-    pub fn internal(at: Revision, written: Vec<KeyWrite>, values: Bytes) -> Self {
+    pub fn new_internal(base_revision: Revision, key_writes: Vec<KeyWrite>, values: Bytes) -> Self {
         Self {
             producer: ProducerId(0),
             epoch: Epoch(0),
-            first: Sequence(0),
-            count: 0,
-            batches: 0,
-            settled: Sequence(0),
+            first_sequence: Sequence(0),
+            sequence_count: 0,
+            batch_count: 0,
+            first_unacked: Sequence(0),
             idempotency_key: None,
-            digest: [0; 16],
-            at,
+            request_digest: [0; 16],
+            base_revision,
             failed_compare: None,
             numeric_result: 0,
-            written,
+            key_writes,
             fences: Vec::new(),
             values,
-            values_at: 0,
+            values_byte_offset: 0,
         }
     }
 
     /// Returns the summary that the state keeps for deduplication.
     pub(crate) fn outcome(&self) -> TxnOutcome {
         TxnOutcome {
-            at: self.at,
+            base_revision: self.base_revision,
             failed_compare: self.failed_compare,
-            writes: !self.written.is_empty(),
+            has_writes: !self.key_writes.is_empty(),
             numeric_result: self.numeric_result,
         }
     }

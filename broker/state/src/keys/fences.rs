@@ -49,10 +49,10 @@ impl FenceTable {
         // The existing scopes, plus the new ones checked so far.
         let (mut all, mut seen) = (self.by_scope.clone(), BTreeSet::new());
         for &scope in scopes {
-            cpu_cost::spend_bytes(scope.name_bytes());
+            cpu_cost::charge_bytes(scope.name_bytes());
             let is_new = !all.contains_key(scope);
             let is_repeated = !seen.insert(scope);
-            let by = if is_new { overlapping(&all, scope) } else { is_repeated.then_some(scope) };
+            let by = if is_new { find_overlapping_scope(&all, scope) } else { is_repeated.then_some(scope) };
             if let Some(by) = by {
                 return Err(Rejection::FenceOverlaps { scope: scope.clone(), by: by.clone() });
             }
@@ -104,7 +104,7 @@ impl FenceTable {
             );
             fences.extend(self.scope_for_key(from).into_iter().chain(inside));
         }
-        cpu_cost::spend(fences.len() as u64);
+        cpu_cost::charge_units(fences.len() as u64);
         fences
     }
 
@@ -123,7 +123,7 @@ impl FenceTable {
     /// Returns all fenced scopes that cover a key that the commit writes.
     pub(super) fn scopes_for_commit(&self, commit: &Commit) -> Vec<&FenceScope> {
         let (mut fences, mut ranges) = (Vec::new(), Vec::new());
-        for written in &commit.written {
+        for written in &commit.key_writes {
             match written {
                 KeyWrite::Put { key, .. } | KeyWrite::Delete { keys: KeyRange::One(key), .. } => {
                     let is_reserved = key.first() == Some(&0);
@@ -195,7 +195,10 @@ impl FenceTable {
 
 /// Returns the scope in `all` that overlaps `scope`. The scopes in `all` are disjoint, so only the neighbours of
 /// `scope` are candidates. A scope that covers the whole log is always the only one in `all`.
-fn overlapping<'a>(all: &'a OrdMap<FenceScope, FenceHolder>, scope: &FenceScope) -> Option<&'a FenceScope> {
+fn find_overlapping_scope<'a>(
+    all: &'a OrdMap<FenceScope, FenceHolder>,
+    scope: &FenceScope,
+) -> Option<&'a FenceScope> {
     let neighbours = all.get_prev(scope).into_iter().chain(all.get_next(scope));
     neighbours.map(|(other, _)| other).find(|other| other.overlaps(scope))
 }
@@ -208,7 +211,7 @@ pub(crate) fn next_fencing_token(at: Revision) -> Token {
 
 fn hash_of(scope: &FenceScope, FenceHolder { token, lease }: FenceHolder) -> StateHash {
     let scope = postcard::to_stdvec(scope).expect("a decoded scope is serializable");
-    StateHash::of([StateHash::of_bytes(&scope).0, token.0, lease.0])
+    StateHash::of_numbers([StateHash::of_bytes(&scope).0, token.0, lease.0])
 }
 
 #[cfg(test)]

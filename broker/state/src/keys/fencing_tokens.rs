@@ -58,7 +58,7 @@ impl StateMachine {
     /// # Errors
     /// Returns [`Rejection::FencingTokenRequired`] for a write to a scope that such a lease has fenced, and
     /// [`Rejection::NoSuchLease`] for a key or a fence that would be attached to it.
-    pub fn check_not_expired(
+    pub fn check_leases_not_expired(
         &self,
         effects: &[EntryEffect],
         is_expired: impl Fn(ProducerId) -> bool,
@@ -76,7 +76,7 @@ impl StateMachine {
                 }
             }
             let EntryEffect::Commit(LoggedOp { op: commit, .. }) = effect else { continue };
-            let of_keys = commit.written.iter().filter_map(|written| match written {
+            let of_keys = commit.key_writes.iter().filter_map(|written| match written {
                 KeyWrite::Put { lease, .. } => *lease,
                 KeyWrite::Delete { .. } => None,
             });

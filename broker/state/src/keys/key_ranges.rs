@@ -27,7 +27,8 @@ impl KeyRanges {
             return;
         }
         let (mut from, mut until) = (from.clone(), until.cloned());
-        while let Some((begin, end)) = self.last_up_to(until.as_ref()).filter(|(_, end)| reaches(*end, &from))
+        while let Some((begin, end)) =
+            self.last_range_up_to(until.as_ref()).filter(|(_, end)| range_end_reaches(*end, &from))
         {
             let (begin, end) = (begin.clone(), end.cloned());
             self.0.remove(&begin);
@@ -67,7 +68,7 @@ impl KeyRanges {
     pub(crate) fn contains_all(&self, keys: &KeyRange) -> bool {
         match keys {
             KeyRange::One(key) => self.contains(key),
-            KeyRange::Between { from, until } => self.last_up_to(Some(from)).is_some_and(|(_, end)| {
+            KeyRange::Between { from, until } => self.last_range_up_to(Some(from)).is_some_and(|(_, end)| {
                 end.is_none_or(|end| from < end && until.as_ref().is_some_and(|until| until <= end))
             }),
         }
@@ -82,7 +83,9 @@ impl KeyRanges {
     ) -> impl Iterator<Item = (&'a Bytes, Option<&'a Bytes>)> {
         let before = until.map_or(Bound::Unbounded, |until| Bound::Excluded(&until[..]));
         let all = self.0.range::<[u8], _>((Bound::Unbounded, before)).rev();
-        let all = all.map(|(begin, end)| (begin, end.as_ref())).take_while(|(_, end)| reaches(*end, from));
+        let all = all
+            .map(|(begin, end)| (begin, end.as_ref()))
+            .take_while(|(_, end)| range_end_reaches(*end, from));
         all.map(move |(begin, end)| {
             let end = match (end, until) {
                 (Some(end), Some(until)) => Some(end.min(until)),
@@ -93,7 +96,7 @@ impl KeyRanges {
     }
 
     /// Returns the last range that starts at or before `key`, or the last range of all if `key` is `None`.
-    fn last_up_to(&self, key: Option<&Bytes>) -> Option<(&Bytes, Option<&Bytes>)> {
+    fn last_range_up_to(&self, key: Option<&Bytes>) -> Option<(&Bytes, Option<&Bytes>)> {
         let until = key.map_or(Bound::Unbounded, |key| Bound::Included(&key[..]));
         self.0
             .range::<[u8], _>((Bound::Unbounded, until))
@@ -103,7 +106,7 @@ impl KeyRanges {
 }
 
 /// Returns whether a range with the exclusive end `end` extends to or past `from`.
-fn reaches(end: Option<&Bytes>, from: &Bytes) -> bool {
+fn range_end_reaches(end: Option<&Bytes>, from: &Bytes) -> bool {
     end.is_none_or(|end| end >= from)
 }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use sequor_protocol::{
     Compare, CompareOp, FailedCompare, FenceScope, InvalidRequestPart, KeyChange, KeyPage, KeyRange,
     KeyValue, LimitedResourceKind, Op, OpResult, ProducerId, RangeQuery, Rejection, Revision,
-    encoding::size_of,
+    encoding::encoded_size,
     limits::{
         BULK_DELETIONS_MAX, KV_BYTES_MAX, LEASE_KEYS_BYTES_MAX, TRANSACTION_RESULTS_BYTES_MAX,
         TRANSACTION_WORK_UNITS_MAX,
@@ -41,8 +41,8 @@ const BYTES_SENT_PER_UNIT: usize = 64;
 /// The version of a key, from the state or from an earlier op of the same transaction.
 #[derive(Clone, Debug)]
 pub(crate) struct VisibleVersion<'a> {
-    created: Revision,
-    modified: Revision,
+    create_revision: Revision,
+    mod_revision: Revision,
     version: u64,
     value: ValueSource<'a>,
     lease: Option<ProducerId>,
@@ -55,8 +55,8 @@ enum ValueSource<'a> {
 }
 
 impl<'a> From<KeyVersion<'a>> for VisibleVersion<'a> {
-    fn from(KeyVersion { created, modified, version, value, lease, .. }: KeyVersion<'a>) -> Self {
-        Self { created, modified, version, value: ValueSource::State(value), lease }
+    fn from(KeyVersion { create_revision, mod_revision, version, value, lease, .. }: KeyVersion<'a>) -> Self {
+        Self { create_revision, mod_revision, version, value: ValueSource::State(value), lease }
     }
 }
 
@@ -64,7 +64,7 @@ impl VisibleVersion<'_> {
     fn value_bytes(&self) -> usize {
         match &self.value {
             ValueSource::Pending(value) => value.len(),
-            ValueSource::State(value) => value.bytes(),
+            ValueSource::State(value) => value.value_bytes(),
         }
     }
 }
@@ -76,17 +76,17 @@ pub struct KvReader<'a> {
     revision: Revision,
     values: &'a dyn ValueReader,
     /// Remaining capacity of the response in bytes.
-    capacity: usize,
+    remaining_response_bytes: usize,
     budget: CostBudget<'a>,
     /// Single keys that earlier ops have written or deleted.
-    pending: BTreeMap<Bytes, Option<VisibleVersion<'a>>>,
+    pending_versions: BTreeMap<Bytes, Option<VisibleVersion<'a>>>,
     /// Key ranges that earlier ops have deleted. None of them contains a key that the transaction writes.
     deleted_ranges: KeyRanges,
-    written: Vec<KeyWrite>,
+    key_writes: Vec<KeyWrite>,
     fences: Vec<(FenceScope, Option<ProducerId>)>,
     put_values: Vec<u8>,
     /// For each lease, the size in bytes of the keys that the ops attach to it.
-    attached_bytes: BTreeMap<ProducerId, usize>,
+    attached_bytes_by_lease: BTreeMap<ProducerId, usize>,
 }
 
 impl<'a> KvReader<'a> {
@@ -100,20 +100,20 @@ impl<'a> KvReader<'a> {
             kv,
             revision: at,
             values,
-            capacity: KV_BYTES_MAX,
+            remaining_response_bytes: KV_BYTES_MAX,
             budget: CostBudget::new(TRANSACTION_WORK_UNITS_MAX, values),
-            pending: BTreeMap::new(),
+            pending_versions: BTreeMap::new(),
             deleted_ranges: KeyRanges::default(),
-            written: Vec::new(),
+            key_writes: Vec::new(),
             fences: Vec::new(),
             put_values: Vec::new(),
-            attached_bytes: BTreeMap::new(),
+            attached_bytes_by_lease: BTreeMap::new(),
         }
     }
 
     /// Charges the CPU budget for finding a key in the history.
-    pub fn charge_old_read(&self, key: &[u8]) {
-        self.budget.charge_old_read(key.len(), self.kv.pending_bulk_deletions());
+    pub fn charge_history_read(&self, key: &[u8]) {
+        self.budget.charge_history_read(key.len(), self.kv.pending_bulk_deletions());
     }
 
     /// Charges the CPU budget for finding a key at the reader's revision.
@@ -121,7 +121,7 @@ impl<'a> KvReader<'a> {
         if self.revision == self.kv.revision() {
             self.budget.charge_read(key.len());
         } else {
-            self.charge_old_read(key);
+            self.charge_history_read(key);
         }
     }
 
@@ -132,13 +132,13 @@ impl<'a> KvReader<'a> {
 
     /// Lowers the size limit of the response to `bytes`. Never raises it.
     pub fn with_response_limit(mut self, bytes: usize) -> Self {
-        self.capacity = self.capacity.min(bytes);
+        self.remaining_response_bytes = self.remaining_response_bytes.min(bytes);
         self
     }
 
     /// Returns the keys that a query selects, and the remaining range if the page is full.
-    pub fn into_selection(mut self, query: &RangeQuery) -> Result<KeyPage, Rejection> {
-        self.select(query)
+    pub fn into_key_page(mut self, query: &RangeQuery) -> Result<KeyPage, Rejection> {
+        self.read_page(query)
     }
 
     /// Builds the watch event for a change, with the previous version if requested. Returns `None` if the response is
@@ -150,16 +150,16 @@ impl<'a> KvReader<'a> {
         is_first: bool,
     ) -> Option<KeyChange> {
         let item = |value_bytes| ITEM_BYTES + now.key.len() + value_bytes;
-        let is_retained = with_previous && before >= self.kv.oldest();
+        let is_retained = with_previous && before >= self.kv.oldest_revision();
         let previous = is_retained.then(|| self.kv.get(&now.key, before)).flatten();
         let now_bytes = item(now.value.as_ref().map_or(0, Bytes::len));
-        let bytes = now_bytes + previous.map_or(0, |previous| item(previous.value.bytes()));
-        if bytes > self.capacity && !is_first {
+        let bytes = now_bytes + previous.map_or(0, |previous| item(previous.value.value_bytes()));
+        if bytes > self.remaining_response_bytes && !is_first {
             return None;
         }
-        let left = self.capacity.saturating_sub(bytes);
+        let left = self.remaining_response_bytes.saturating_sub(bytes);
         if is_first {
-            self.capacity = KV_BYTES_MAX.saturating_sub(now_bytes);
+            self.remaining_response_bytes = KV_BYTES_MAX.saturating_sub(now_bytes);
         }
         // Ignoring an error is safe here, because `values` records it. If two large values do not fit into one message,
         // the previous version is sent without its value.
@@ -169,13 +169,13 @@ impl<'a> KvReader<'a> {
         let previous = previous.map(VisibleVersion::from);
         let previous =
             previous.and_then(|previous| item_for(&previous, true).or_else(|| item_for(&previous, false)));
-        self.capacity = left;
+        self.remaining_response_bytes = left;
         Some(KeyChange { current: now, previous })
     }
 
     /// Returns the version of a key, including the buffered writes of the transaction's earlier ops.
-    fn find(&self, key: &Bytes) -> Option<VisibleVersion<'a>> {
-        if let Some(pending) = self.pending.get(key) {
+    fn find_version(&self, key: &Bytes) -> Option<VisibleVersion<'a>> {
+        if let Some(pending) = self.pending_versions.get(key) {
             return pending.clone();
         }
         self.charge_read(key);
@@ -193,22 +193,22 @@ impl<'a> KvReader<'a> {
     {
         let (from, until) = match keys {
             KeyRange::One(key) => {
-                return Box::new(self.find(key).map(|found| (key.clone(), Some(found))).into_iter());
+                return Box::new(self.find_version(key).map(|found| (key.clone(), Some(found))).into_iter());
             }
             KeyRange::Between { from, until } => (from, until),
         };
-        let state = self.kv.select(keys, self.revision, descending);
+        let state = self.kv.scan_at_revision(keys, self.revision, descending);
         // A scan at an old revision merges all pending bulk deletions.
         let sources =
             if self.revision == self.kv.revision() { 1 } else { 1 + self.kv.pending_bulk_deletions() };
         self.budget.charge(sources);
         let state = state.inspect(|(key, _)| self.charge_read(key));
         let state = state.map(|(key, version)| (key, version.map(VisibleVersion::from)));
-        if self.pending.is_empty() && self.deleted_ranges.is_empty() {
+        if self.pending_versions.is_empty() && self.deleted_ranges.is_empty() {
             return Box::new(state);
         }
         let state = state.map(|(key, found)| {
-            let is_changed = self.pending.contains_key(&key) || self.deleted_ranges.contains(&key);
+            let is_changed = self.pending_versions.contains_key(&key) || self.deleted_ranges.contains(&key);
             (key, found.filter(|_| !is_changed))
         });
         let pending =
@@ -223,7 +223,7 @@ impl<'a> KvReader<'a> {
         until: Option<&Bytes>,
     ) -> impl DoubleEndedIterator<Item = (&Bytes, &Option<VisibleVersion<'a>>)> {
         let until = until.map_or(Bound::Unbounded, |until| Bound::Excluded(until.max(from)));
-        let pending = self.pending.range::<Bytes, _>((Bound::Included(from), until));
+        let pending = self.pending_versions.range::<Bytes, _>((Bound::Included(from), until));
         pending.inspect(|(key, _)| self.budget.charge_read(key.len()))
     }
 
@@ -239,9 +239,9 @@ impl<'a> KvReader<'a> {
             }
         };
         let count = |from: &Bytes, until: Option<&Bytes>| {
-            let count = self.kv.count(from, until.map(|until| &until[..]));
+            let count = self.kv.count_between(from, until.map(|until| &until[..]));
             self.budget.charge_read(from.len());
-            self.budget.charge_count(count);
+            self.budget.charge_key_count(count);
             count
         };
         let deleted_ranges: usize =
@@ -264,7 +264,7 @@ impl<'a> KvReader<'a> {
 
     /// Builds the response item for a deleted key. Returns `None` if the response is full.
     pub(crate) fn deletion_item(&mut self, key: &Bytes, at: Revision) -> Option<KeyValue> {
-        self.capacity = self.capacity.checked_sub(ITEM_BYTES + key.len())?;
+        self.remaining_response_bytes = self.remaining_response_bytes.checked_sub(ITEM_BYTES + key.len())?;
         Some(KeyValue { key: key.clone(), value: None, created: at, modified: at, version: 0, lease: None })
     }
 
@@ -276,13 +276,14 @@ impl<'a> KvReader<'a> {
         with_value: bool,
     ) -> Result<Option<KeyValue>, Rejection> {
         let value_bytes = if with_value { found.value_bytes() } else { 0 };
-        let Some(capacity) = self.capacity.checked_sub(ITEM_BYTES + key.len() + value_bytes) else {
+        let Some(capacity) = self.remaining_response_bytes.checked_sub(ITEM_BYTES + key.len() + value_bytes)
+        else {
             return Ok(None);
         };
-        self.capacity = capacity;
+        self.remaining_response_bytes = capacity;
         self.values.record_work(UNITS_PER_ITEM + value_bytes / BYTES_SENT_PER_UNIT);
         let value = with_value.then(|| self.value(found)).transpose()?;
-        let VisibleVersion { created, modified, version, lease, .. } = *found;
+        let VisibleVersion { create_revision: created, mod_revision: modified, version, lease, .. } = *found;
         Ok(Some(KeyValue {
             key: key.clone(),
             value,
@@ -294,7 +295,7 @@ impl<'a> KvReader<'a> {
     }
 
     /// Returns the keys that a query selects, and the remaining range if the page is full.
-    pub(crate) fn select(&mut self, query: &RangeQuery) -> Result<KeyPage, Rejection> {
+    pub(crate) fn read_page(&mut self, query: &RangeQuery) -> Result<KeyPage, Rejection> {
         let limit = if query.limit == 0 { usize::MAX } else { query.limit as usize };
         let rest = |next: &Bytes| Some(query.keys.remaining_from(next, query.descending));
         let mut selection = KeyPage::default();
@@ -307,7 +308,7 @@ impl<'a> KvReader<'a> {
             let Some(found) = found else { continue };
             // Stop on the limit or the response size alone. A retried transaction scans more deleted keys than the
             // original did, but must return the same page.
-            if chosen.len() == limit || bytes > self.capacity {
+            if chosen.len() == limit || bytes > self.remaining_response_bytes {
                 selection.rest = rest(&key);
                 break;
             }
@@ -340,7 +341,7 @@ impl<'a> KvReader<'a> {
                 Some(keys) => self.evaluate_compare(compare, keys)?,
                 None => (!offset_holds(at, compare)).then_some(None),
             };
-            self.budget.check()?;
+            self.budget.check_not_exhausted()?;
             if let Some(found) = failure {
                 return Ok(Some(FailedCompare { compare: at, found }));
             }
@@ -361,10 +362,10 @@ impl<'a> KvReader<'a> {
             is_empty = false;
             let holds = match compare {
                 Compare::Value(_, is, value) => self.compare_value(&found, *is, value)?,
-                Compare::Version(_, is, version) => is.holds(&found.version, version),
-                Compare::Created(_, is, revision) => is.holds(&found.created, revision),
-                Compare::Modified(_, is, revision) => is.holds(&found.modified, revision),
-                Compare::Lease(_, is, lease) => is.holds(&found.lease.unwrap_or_default().0, &lease.0),
+                Compare::Version(_, is, version) => is.evaluate(&found.version, version),
+                Compare::Created(_, is, revision) => is.evaluate(&found.create_revision, revision),
+                Compare::Modified(_, is, revision) => is.evaluate(&found.mod_revision, revision),
+                Compare::Lease(_, is, lease) => is.evaluate(&found.lease.unwrap_or_default().0, &lease.0),
                 Compare::End(..) | Compare::TopicEnd(..) => unreachable!("an end offset compare has no keys"),
             };
             if !holds {
@@ -384,11 +385,11 @@ impl<'a> KvReader<'a> {
         let holds = !is_empty
             || match compare {
                 Compare::Value(..) | Compare::End(..) | Compare::TopicEnd(..) => false,
-                Compare::Version(_, is, version) => is.holds(&0, version),
+                Compare::Version(_, is, version) => is.evaluate(&0, version),
                 Compare::Created(_, is, revision) | Compare::Modified(_, is, revision) => {
-                    is.holds(&Revision(0), revision)
+                    is.evaluate(&Revision(0), revision)
                 }
-                Compare::Lease(_, is, lease) => is.holds(&0, &lease.0),
+                Compare::Lease(_, is, lease) => is.evaluate(&0, &lease.0),
             };
         Ok((!holds).then_some(None))
     }
@@ -404,7 +405,7 @@ impl<'a> KvReader<'a> {
             return Ok(is == CompareOp::NotEqual);
         }
         self.budget.charge(found.value_bytes() / BYTES_PER_UNIT);
-        Ok(is.holds(&self.value(found)?, value))
+        Ok(is.evaluate(&self.value(found)?, value))
     }
 
     /// Executes the ops of a branch. `failed_compare` counts towards the size limit of the response.
@@ -416,11 +417,11 @@ impl<'a> KvReader<'a> {
         ops: &[Op],
         failed_compare: Option<&FailedCompare>,
     ) -> Result<Vec<OpResult>, Rejection> {
-        let (mut results, mut bytes) = (Vec::with_capacity(ops.len()), size_of(&failed_compare));
+        let (mut results, mut bytes) = (Vec::with_capacity(ops.len()), encoded_size(&failed_compare));
         for op in ops {
             let result = self.execute(op)?;
-            self.budget.check()?;
-            bytes += size_of(&result);
+            self.budget.check_not_exhausted()?;
+            bytes += encoded_size(&result);
             if bytes > TRANSACTION_RESULTS_BYTES_MAX {
                 return Err(Rejection::ResponseTooLarge {
                     found: bytes as u64,
@@ -433,12 +434,14 @@ impl<'a> KvReader<'a> {
     }
 
     /// Checks the writes of the ops against the limits, and charges the CPU budget for applying them.
-    pub(crate) fn check_writes(&self) -> Result<(), Rejection> {
-        self.attached_bytes.iter().try_for_each(|(lease, bytes)| self.check_lease_size(*lease, *bytes))?;
-        let DeletedRanges { key_by_key, bulk } = self.kv.deleted_ranges(&self.written);
+    pub(crate) fn check_write_limits(&self) -> Result<(), Rejection> {
+        self.attached_bytes_by_lease
+            .iter()
+            .try_for_each(|(lease, bytes)| self.check_lease_size(*lease, *bytes))?;
+        let DeletedRanges { key_by_key, bulk } = self.kv.deleted_ranges(&self.key_writes);
         for key in self.kv.keys_within(&key_by_key) {
             self.budget.charge_deletion(key.len());
-            self.budget.check()?;
+            self.budget.check_not_exhausted()?;
         }
         let (found, limit) = (bulk.len() as u64, BULK_DELETIONS_MAX as u64);
         if found > limit {
@@ -452,11 +455,11 @@ impl<'a> KvReader<'a> {
 
     /// Checks that attaching keys of `new_bytes` bytes keeps a lease within its size limit.
     fn check_lease_size(&self, lease: ProducerId, new_bytes: usize) -> Result<(), Rejection> {
-        let mut bytes = self.kv.lease_bytes_max(lease) + new_bytes;
+        let mut bytes = self.kv.lease_deletion_bytes_max(lease) + new_bytes;
         if bytes > LEASE_KEYS_BYTES_MAX && self.kv.pending_bulk_deletions() > 0 {
             let keys = self.kv.lease_keys(lease, &[]).inspect(|key| self.budget.charge_read(key.len()));
             bytes = keys.map(|key| deletion_bytes_max(&key)).sum::<usize>() + new_bytes;
-            self.budget.check()?;
+            self.budget.check_not_exhausted()?;
         }
         let (found, limit) = (bytes as u64, LEASE_KEYS_BYTES_MAX as u64);
         if found > limit {
@@ -470,45 +473,45 @@ impl<'a> KvReader<'a> {
     pub(super) fn into_commit(self) -> Commit {
         Commit {
             fences: self.fences,
-            ..Commit::internal(self.revision, self.written, self.put_values.into())
+            ..Commit::new_internal(self.revision, self.key_writes, self.put_values.into())
         }
     }
 
     /// Returns the revision after the ops executed so far.
-    pub(crate) fn revision_after(&self) -> Revision {
-        self.revision.plus((!self.written.is_empty()).into())
+    pub(crate) fn revision_after_ops(&self) -> Revision {
+        self.revision.plus((!self.key_writes.is_empty()).into())
     }
 
     /// Executes one op.
     fn execute(&mut self, op: &Op) -> Result<OpResult, Rejection> {
         match op {
-            Op::Get(query) => self.select(query).map(OpResult::Get),
+            Op::Get(query) => self.read_page(query).map(OpResult::Get),
             Op::Put { key, value, previous, lease, keeps_lease } => {
-                let before = self.find(key);
+                let before = self.find_version(key);
                 let previous = match before.as_ref().filter(|_| *previous) {
                     Some(found) => Some(self.required_response_item(key, found)?),
                     None => None,
                 };
                 let kept = before.as_ref().and_then(|found| found.lease).filter(|_| *keeps_lease);
-                self.write(key, before.as_ref(), value.clone(), lease.map(Into::into).or(kept));
+                self.buffer_put(key, before.as_ref(), value.clone(), lease.map(Into::into).or(kept));
                 Ok(OpResult::Put { previous })
             }
             Op::Add { key, by } => {
-                let before = self.find(key);
-                let found = before.as_ref().map_or(Ok(Some(0)), |found| self.counter(found))?;
+                let before = self.find_version(key);
+                let found = before.as_ref().map_or(Ok(Some(0)), |found| self.parse_counter(found))?;
                 let sum = found.and_then(|found| found.checked_add_signed(*by));
                 let sum = sum.ok_or_else(|| Rejection::InvalidCounter { key: key.clone(), found })?;
                 let lease = before.as_ref().and_then(|found| found.lease);
-                self.write(key, before.as_ref(), sum.to_string().into(), lease);
+                self.buffer_put(key, before.as_ref(), sum.to_string().into(), lease);
                 Ok(OpResult::Added { sum })
             }
             Op::Delete { keys, previous } => {
                 let (count, previous) = match previous {
                     true => {
-                        let selected = self.select(&RangeQuery::new(keys.clone()))?;
+                        let selected = self.read_page(&RangeQuery::new(keys.clone()))?;
                         if selected.rest.is_some() {
-                            self.budget.check()?;
-                            return Err(too_large());
+                            self.budget.check_not_exhausted()?;
+                            return Err(response_too_large());
                         }
                         (selected.items.len() as u64, selected.items)
                     }
@@ -516,10 +519,10 @@ impl<'a> KvReader<'a> {
                 };
                 if count > 0 {
                     match keys {
-                        KeyRange::One(key) => _ = self.pending.insert(key.clone(), None),
+                        KeyRange::One(key) => _ = self.pending_versions.insert(key.clone(), None),
                         KeyRange::Between { from, until } => self.deleted_ranges.add(from, until.as_ref()),
                     }
-                    self.written.push(KeyWrite::Delete { keys: keys.clone(), count });
+                    self.key_writes.push(KeyWrite::Delete { keys: keys.clone(), count });
                 }
                 Ok(OpResult::Deleted { count, previous })
             }
@@ -535,30 +538,37 @@ impl<'a> KvReader<'a> {
     }
 
     /// Buffers the next version of a key.
-    fn write(
+    fn buffer_put(
         &mut self,
         key: &Bytes,
         before: Option<&VisibleVersion<'_>>,
         value: Bytes,
         lease: Option<ProducerId>,
     ) {
-        let modified = self.revision.plus(1);
-        let (created, version) = before.map_or((modified, 1), |found| (found.created, found.version + 1));
+        let mod_revision = self.revision.plus(1);
+        let (created, version) =
+            before.map_or((mod_revision, 1), |found| (found.create_revision, found.version + 1));
         let bytes = u32::try_from(value.len()).expect("a transaction is below 1 MiB");
-        self.written.push(KeyWrite::Put { key: key.clone(), bytes, created, version, lease });
+        self.key_writes.push(KeyWrite::Put { key: key.clone(), bytes, created, version, lease });
         self.put_values.extend_from_slice(&value);
         if let Some(lease) = lease.filter(|lease| before.is_none_or(|found| found.lease != Some(*lease))) {
-            *self.attached_bytes.entry(lease).or_default() += deletion_bytes_max(key);
+            *self.attached_bytes_by_lease.entry(lease).or_default() += deletion_bytes_max(key);
         }
-        self.pending.insert(
+        self.pending_versions.insert(
             key.clone(),
-            Some(VisibleVersion { created, modified, version, value: ValueSource::Pending(value), lease }),
+            Some(VisibleVersion {
+                create_revision: created,
+                mod_revision,
+                version,
+                value: ValueSource::Pending(value),
+                lease,
+            }),
         );
     }
 
     /// Parses a value as a counter. Returns `None` if it is not a decimal `u64`.
-    fn counter(&self, found: &VisibleVersion<'_>) -> Result<Option<u64>, Rejection> {
-        if matches!(&found.value, ValueSource::State(value) if value.bytes() > COUNTER_BYTES_MAX) {
+    fn parse_counter(&self, found: &VisibleVersion<'_>) -> Result<Option<u64>, Rejection> {
+        if matches!(&found.value, ValueSource::State(value) if value.value_bytes() > COUNTER_BYTES_MAX) {
             return Ok(None);
         }
         let digits = self.value(found)?;
@@ -570,12 +580,12 @@ impl<'a> KvReader<'a> {
         key: &Bytes,
         found: &VisibleVersion<'_>,
     ) -> Result<KeyValue, Rejection> {
-        self.response_item(key, found, true)?.ok_or_else(too_large)
+        self.response_item(key, found, true)?.ok_or_else(response_too_large)
     }
 }
 
 /// Returns the rejection for a transaction whose results do not fit into its response.
-fn too_large() -> Rejection {
+fn response_too_large() -> Rejection {
     let limit = KV_BYTES_MAX as u64;
     Rejection::TooLarge { what: InvalidRequestPart::Transaction, found: limit + 1, limit }
 }

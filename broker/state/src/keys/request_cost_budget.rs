@@ -29,21 +29,21 @@ const COUNT_WORK_MAX: usize = TRANSACTION_WORK_UNITS_MAX / 4;
 /// The CPU budget of one request: the work units that it has used, and its limit.
 #[derive(Debug)]
 pub(super) struct CostBudget<'a> {
-    used: Cell<usize>,
-    limit: usize,
+    used_units: Cell<usize>,
+    limit_units: usize,
     /// The value reader. Each cost is also reported to it, and counts against the CPU budget of the broker's event
     /// loop.
-    values: &'a dyn ValueReader,
+    value_reader: &'a dyn ValueReader,
 }
 
 impl<'a> CostBudget<'a> {
-    pub(super) fn new(limit: usize, values: &'a dyn ValueReader) -> Self {
-        Self { used: Cell::new(0), limit, values }
+    pub(super) fn new(limit_units: usize, value_reader: &'a dyn ValueReader) -> Self {
+        Self { used_units: Cell::new(0), limit_units, value_reader }
     }
 
     pub(super) fn charge(&self, units: usize) {
-        self.used.set(self.used.get() + units);
-        self.values.record_work(units);
+        self.used_units.set(self.used_units.get() + units);
+        self.value_reader.record_work(units);
     }
 
     /// Charges the CPU budget for reading a key or a value of this size.
@@ -52,14 +52,14 @@ impl<'a> CostBudget<'a> {
     }
 
     /// Charges the CPU budget for finding an old version of a key, while this many bulk deletions are pending.
-    pub(super) fn charge_old_read(&self, key_bytes: usize, bulk_deletions: usize) {
+    pub(super) fn charge_history_read(&self, key_bytes: usize, bulk_deletions: usize) {
         self.charge(
             (1 + key_bytes / BYTES_PER_UNIT) * OLD_VERSION_FACTOR + bulk_deletions / OLD_VERSION_FACTOR,
         );
     }
 
     /// Charges the CPU budget for counting this many keys.
-    pub(super) fn charge_count(&self, keys: usize) {
+    pub(super) fn charge_key_count(&self, keys: usize) {
         self.charge((keys / KEYS_COUNTED_PER_UNIT).min(COUNT_WORK_MAX));
     }
 
@@ -69,12 +69,12 @@ impl<'a> CostBudget<'a> {
     }
 
     pub(super) fn is_exhausted(&self) -> bool {
-        self.used.get() > self.limit
+        self.used_units.get() > self.limit_units
     }
 
     /// Returns [`Rejection::TooLarge`] if the budget is exhausted.
-    pub(super) fn check(&self) -> Result<(), Rejection> {
-        let (found, limit) = (self.used.get() as u64, self.limit as u64);
+    pub(super) fn check_not_exhausted(&self) -> Result<(), Rejection> {
+        let (found, limit) = (self.used_units.get() as u64, self.limit_units as u64);
         if self.is_exhausted() {
             Err(Rejection::TooLarge { what: InvalidRequestPart::WorkUnits, found, limit })
         } else {

@@ -28,12 +28,12 @@ pub struct Transaction {
     /// The transaction request as the client sent it.
     pub request: TxnRequest,
     /// The records that the `then` branch appends.
-    then: Vec<Batch>,
-    otherwise: Vec<Batch>,
+    then_batches: Vec<Batch>,
+    otherwise_batches: Vec<Batch>,
     /// Digest of the compares and both branches, which identifies a retry.
     pub(crate) digest: [u8; 16],
     /// Maximum size in bytes of the transaction in an entry.
-    pub(crate) bytes_max: usize,
+    pub(crate) encoded_bytes_max: usize,
 }
 
 impl Transaction {
@@ -43,9 +43,9 @@ impl Transaction {
     /// Returns [`Rejection::Malformed`] if its producer fields or sequence numbers are inconsistent,
     /// [`Rejection::TooLarge`] if it exceeds the size limit, or the rejection for an invalid batch.
     pub(crate) fn from_request(request: TxnRequest) -> Result<Self, Rejection> {
-        let (then, otherwise) =
+        let (then_batches, otherwise_batches) =
             (read_batches(&request.then, &request)?, read_batches(&request.otherwise, &request)?);
-        let records = record_count(&then).max(record_count(&otherwise));
+        let records = record_count(&then_batches).max(record_count(&otherwise_batches));
         let has_no_producer =
             (request.producer, request.epoch, request.first) == (ProducerId(0), Epoch(0), Sequence(0));
         if request.count != records.saturating_add(1)
@@ -55,24 +55,32 @@ impl Transaction {
         }
         let ops = request.then.ops.len().max(request.otherwise.ops.len());
         let content = (&request.when, &request.then, &request.otherwise);
-        let bytes = sequor_protocol::encoding::size_of(&content);
-        crate::cpu_cost::spend((request.when.len() + ops + bytes / crate::cpu_cost::BYTES_PER_UNIT) as u64);
+        let bytes = sequor_protocol::encoding::encoded_size(&content);
+        crate::cpu_cost::charge_units(
+            (request.when.len() + ops + bytes / crate::cpu_cost::BYTES_PER_UNIT) as u64,
+        );
         let implicit_bytes = request.then.ops.iter().chain(&request.otherwise.ops).map(|op| match op {
             Op::Add { .. } => COUNTER_BYTES_MAX + LEASE_BYTES_MAX,
             Op::Put { keeps_lease: true, .. } => LEASE_BYTES_MAX,
             _ => 0,
         });
         // The margin of an entry has room for the prefix of one batch.
-        let prefixes = TOPIC_PREFIX_BYTES * then.len().max(otherwise.len()).saturating_sub(1);
-        let bytes_max =
+        let prefixes = TOPIC_PREFIX_BYTES * then_batches.len().max(otherwise_batches.len()).saturating_sub(1);
+        let encoded_bytes_max =
             bytes + implicit_bytes.sum::<usize>() + WRITE_OVERHEAD_BYTES * (ops + 4) + prefixes + 80;
-        if bytes_max > KV_BYTES_MAX {
-            let (found, limit) = (bytes_max as u64, KV_BYTES_MAX as u64);
+        if encoded_bytes_max > KV_BYTES_MAX {
+            let (found, limit) = (encoded_bytes_max as u64, KV_BYTES_MAX as u64);
             return Err(Rejection::TooLarge { what: InvalidRequestPart::Transaction, found, limit });
         }
         let content = postcard::to_extend(&content, Vec::with_capacity(bytes))
             .expect("a decoded request is serializable");
-        Ok(Self { digest: xxh3_128(&content).to_le_bytes(), request, then, otherwise, bytes_max })
+        Ok(Self {
+            digest: xxh3_128(&content).to_le_bytes(),
+            request,
+            then_batches,
+            otherwise_batches,
+            encoded_bytes_max,
+        })
     }
 
     /// Returns the id that orders this transaction with other requests: its producer's id. Without a producer, the id
@@ -84,21 +92,22 @@ impl Transaction {
         }
     }
 
-    pub(crate) fn end(&self) -> Sequence {
+    pub(crate) fn end_sequence(&self) -> Sequence {
         self.request.first.plus(self.request.count.into())
     }
 
     /// Returns the `then` branch if all compares hold, and otherwise the `otherwise` branch, with its records.
-    pub(crate) fn branch(&self, holds: bool) -> (&TxnBranch, &[Batch]) {
+    pub(crate) fn selected_branch(&self, holds: bool) -> (&TxnBranch, &[Batch]) {
         match holds {
-            true => (&self.request.then, &self.then),
-            false => (&self.request.otherwise, &self.otherwise),
+            true => (&self.request.then, &self.then_batches),
+            false => (&self.request.otherwise, &self.otherwise_batches),
         }
     }
 
     /// Builds the commit to log, after `reader` has executed the transaction with the response `response`.
-    pub(crate) fn commit(&self, reader: KvReader<'_>, response: &TransactionResult) -> Commit {
-        let (request, (_, batches)) = (&self.request, self.branch(response.failed_compare.is_none()));
+    pub(crate) fn build_commit(&self, reader: KvReader<'_>, response: &TransactionResult) -> Commit {
+        let (request, (_, batches)) =
+            (&self.request, self.selected_branch(response.failed_compare.is_none()));
         let numeric_result = response.results.iter().find_map(|result| match result {
             OpResult::Deleted { count: numeric_result, .. } | OpResult::Added { sum: numeric_result } => {
                 Some(*numeric_result)
@@ -108,12 +117,12 @@ impl Transaction {
         Commit {
             producer: request.producer,
             epoch: request.epoch,
-            first: request.first,
-            count: request.count - record_count(batches),
-            batches: batches.len() as u16,
-            settled: request.first_unacked,
+            first_sequence: request.first,
+            sequence_count: request.count - record_count(batches),
+            batch_count: batches.len() as u16,
+            first_unacked: request.first_unacked,
             idempotency_key: request.idempotency_key,
-            digest: self.digest,
+            request_digest: self.digest,
             failed_compare: response.failed_compare.as_ref().map(|failed_compare| failed_compare.compare),
             numeric_result: numeric_result.unwrap_or_default(),
             ..reader.into_commit()
@@ -124,11 +133,11 @@ impl Transaction {
     /// before the original transaction.
     pub(crate) fn duplicate_response(
         &self,
-        TxnOutcome { at, failed_compare, writes, numeric_result }: TxnOutcome,
+        TxnOutcome { base_revision, failed_compare, has_writes, numeric_result }: TxnOutcome,
         end: Offset,
     ) -> TransactionResult {
         let ((branch, batches), mut numeric_result) =
-            (self.branch(failed_compare.is_none()), Some(numeric_result));
+            (self.selected_branch(failed_compare.is_none()), Some(numeric_result));
         let mut result = |op: &Op| match op {
             Op::Put { previous: false, .. } => Some(OpResult::Put { previous: None }),
             Op::Delete { previous, .. } => {
@@ -136,14 +145,14 @@ impl Transaction {
                 Some(OpResult::Deleted { count, previous: Vec::new() })
             }
             Op::Add { .. } => Some(OpResult::Added { sum: numeric_result.take()? }),
-            Op::Fence { .. } => Some(OpResult::Fenced { token: next_fencing_token(at) }),
+            Op::Fence { .. } => Some(OpResult::Fenced { token: next_fencing_token(base_revision) }),
             Op::Unfence(_) => Some(OpResult::Unfenced),
             Op::Put { .. } | Op::Get(_) => None,
         };
         TransactionResult {
             failed_compare: failed_compare.map(|compare| FailedCompare { compare, found: None }),
             results: branch.ops.iter().map(|op| result(op).unwrap_or(OpResult::Unavailable)).collect(),
-            revision: at.plus(writes.into()),
+            revision: base_revision.plus(has_writes.into()),
             offset: batches.first().map(|_| end),
             topic_offsets: Vec::new(),
             end: end.plus(record_count(batches).into()),
@@ -154,7 +163,7 @@ impl Transaction {
 
 /// Returns the number of records in the batches of a branch.
 pub(crate) fn record_count(batches: &[Batch]) -> u32 {
-    batches.iter().map(Batch::count).sum()
+    batches.iter().map(Batch::record_count).sum()
 }
 
 /// Validates the batches of a branch. They must use the last of the transaction's sequence numbers, in order.

@@ -61,7 +61,7 @@ impl Session {
 
     fn state_hash(&self, id: ProducerId) -> StateHash {
         let [low, high] = split_u128(self.instance.0);
-        StateHash::of([
+        StateHash::of_numbers([
             id.0,
             low,
             high,
@@ -75,15 +75,15 @@ impl Session {
 
 /// All live sessions. A clone is O(1).
 ///
-/// Invariants: `by_instance` holds exactly the sessions of `by_id`. `tracked` holds the tracked ones, and `by_deadline`
-/// all others. `counts` has their number for each purpose. `hash` is the sum of their hashes.
+/// Invariants: `by_instance` holds exactly the sessions of `by_id`. `tracked_ids` holds the tracked ones, and `by_deadline`
+/// all others. `count_by_purpose` has their number for each purpose. `hash` is the sum of their hashes.
 #[derive(Clone, Debug, Default)]
 pub struct SessionTable {
     by_id: OrdMap<ProducerId, Session>,
     by_instance: OrdMap<Instance, ProducerId>,
     by_deadline: OrdSet<(u64, ProducerId)>,
-    tracked: OrdSet<ProducerId>,
-    counts: [usize; SessionPurpose::ALL.len()],
+    tracked_ids: OrdSet<ProducerId>,
+    count_by_purpose: [usize; SessionPurpose::ALL.len()],
     hash: StateHash,
 }
 
@@ -99,15 +99,15 @@ impl SessionTable {
     ) -> Result<Option<ProducerId>, Rejection> {
         match self.by_instance.get(&instance) {
             Some(id) => Ok(Some(*id)),
-            None if self.count(purpose) >= purpose.limit() => {
-                Err(Rejection::TooMany { of: purpose.resource_kind(), limit: purpose.limit() as u64 })
+            None if self.count(purpose) >= purpose.sessions_max() => {
+                Err(Rejection::TooMany { of: purpose.resource_kind(), limit: purpose.sessions_max() as u64 })
             }
             None => Ok(None),
         }
     }
 
     /// Returns the live sessions whose instance ids start with `digest`.
-    pub fn with_instance_prefix(&self, digest: [u8; 8]) -> impl Iterator<Item = ProducerId> {
+    pub fn ids_with_instance_prefix(&self, digest: [u8; 8]) -> impl Iterator<Item = ProducerId> {
         let bound = |rest: u8| {
             let mut instance = [rest; 16];
             instance[..8].copy_from_slice(&digest);
@@ -118,7 +118,7 @@ impl SessionTable {
 
     /// Returns the number of live sessions with this purpose.
     pub(crate) fn count(&self, purpose: SessionPurpose) -> usize {
-        self.counts[purpose as usize]
+        self.count_by_purpose[purpose as usize]
     }
 
     /// Returns the TTL of a session in milliseconds, or `None` if the session has ended.
@@ -143,8 +143,8 @@ impl SessionTable {
     }
 
     /// Returns the tracked sessions in id order, starting at `first`.
-    pub fn tracked_from(&self, first: ProducerId) -> impl Iterator<Item = ProducerId> {
-        self.tracked.range(first..).copied()
+    pub fn tracked_ids_from(&self, first: ProducerId) -> impl Iterator<Item = ProducerId> {
+        self.tracked_ids.range(first..).copied()
     }
 
     /// Returns whether the session's logged deadline has passed at the given log time.
@@ -154,7 +154,7 @@ impl SessionTable {
     }
 
     /// Returns the untracked sessions whose deadlines have passed at the given log time, earliest deadline first.
-    pub(crate) fn expired(&self, log_time_ms: u64) -> impl Iterator<Item = ProducerId> {
+    pub(crate) fn expired_ids(&self, log_time_ms: u64) -> impl Iterator<Item = ProducerId> {
         self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= log_time_ms).map(|(_, id)| *id)
     }
 
@@ -207,8 +207,8 @@ impl SessionTable {
 
     pub(crate) fn apply_expiry(&mut self, id: ProducerId) {
         if let Some(session) = self.by_id.remove(&id) {
-            self.unindex(id, &session);
-            self.counts[session.purpose as usize] -= 1;
+            self.remove_from_indexes(id, &session);
+            self.count_by_purpose[session.purpose as usize] -= 1;
             self.by_instance.remove(&session.instance);
         }
     }
@@ -231,36 +231,36 @@ impl SessionTable {
     }
 
     fn add(&mut self, id: ProducerId, session: Session) {
-        self.index(id, &session);
-        self.counts[session.purpose as usize] += 1;
+        self.add_to_indexes(id, &session);
+        self.count_by_purpose[session.purpose as usize] += 1;
         self.by_id.insert(id, session);
         self.by_instance.insert(session.instance, id);
     }
 
     /// Changes the deadline of a live session, or whether it is tracked.
     fn update(&mut self, id: ProducerId, change: impl FnOnce(&mut Session)) {
-        cpu_cost::spend(4);
+        cpu_cost::charge_units(4);
         let Some(session) = self.by_id.get_mut(&id) else { return };
         let before = *session;
         change(session);
         let after = *session;
-        self.unindex(id, &before);
-        self.index(id, &after);
+        self.remove_from_indexes(id, &before);
+        self.add_to_indexes(id, &after);
     }
 
-    /// Adds a session to `hash`, and to `tracked` or `by_deadline`.
-    fn index(&mut self, id: ProducerId, session: &Session) {
+    /// Adds a session to `hash`, and to `tracked_ids` or `by_deadline`.
+    fn add_to_indexes(&mut self, id: ProducerId, session: &Session) {
         self.hash += session.state_hash(id);
         match session.is_tracked {
-            true => _ = self.tracked.insert(id),
+            true => _ = self.tracked_ids.insert(id),
             false => _ = self.by_deadline.insert((session.deadline_ms, id)),
         }
     }
 
-    fn unindex(&mut self, id: ProducerId, session: &Session) {
+    fn remove_from_indexes(&mut self, id: ProducerId, session: &Session) {
         self.hash -= session.state_hash(id);
         match session.is_tracked {
-            true => _ = self.tracked.remove(&id),
+            true => _ = self.tracked_ids.remove(&id),
             false => _ = self.by_deadline.remove(&(session.deadline_ms, id)),
         }
     }
@@ -284,7 +284,7 @@ mod tests {
     }
 
     fn expired(sessions: &SessionTable, now: u64) -> Vec<u64> {
-        sessions.expired(now).map(|id| id.0).collect()
+        sessions.expired_ids(now).map(|id| id.0).collect()
     }
 
     #[test]
@@ -297,7 +297,7 @@ mod tests {
         sessions.apply_keep_alive(ProducerId(2), 55);
         let mut sessions = SessionTable::from_checkpoint(sessions.to_checkpoint());
         assert_eq!(expired(&sessions, 1000), [1], "only the leader knows the deadline of a tracked session");
-        assert_eq!(Vec::from_iter(sessions.tracked_from(ProducerId(0))), [ProducerId(2)]);
+        assert_eq!(Vec::from_iter(sessions.tracked_ids_from(ProducerId(0))), [ProducerId(2)]);
         sessions.apply_extension(ProducerId(2), 60);
         assert_eq!(expired(&sessions, 109), [1]);
         assert_eq!(expired(&sessions, 110), [1, 2]);
@@ -312,7 +312,7 @@ mod tests {
     #[test]
     fn each_session_purpose_has_its_own_limit() {
         for full in SessionPurpose::ALL {
-            let (mut sessions, limit) = (SessionTable::default(), full.limit() as u64);
+            let (mut sessions, limit) = (SessionTable::default(), full.sessions_max() as u64);
             for id in 1..=limit {
                 let request = OpenSessionRequest {
                     instance: instance(id),

@@ -32,10 +32,10 @@ const DEADLINE_AHEAD_MS_MAX: u64 = 2 * DEADLINE_MS_MAX as u64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CommittedTxn {
     /// Digest of the whole request.
-    pub(crate) digest: [u8; 16],
+    pub(crate) request_digest: [u8; 16],
     pub(crate) outcome: TxnOutcome,
     /// The end offset of the log when the transaction was evaluated.
-    pub(crate) end: Offset,
+    pub(crate) end_offset: Offset,
 }
 
 /// The unexpired idempotency keys and the outcomes of their transactions.
@@ -50,10 +50,10 @@ pub(crate) struct IdempotencyKeys {
 
 fn entry_hash(
     IdempotencyKey { id, until_ms }: IdempotencyKey,
-    CommittedTxn { digest, outcome, end }: CommittedTxn,
+    CommittedTxn { request_digest, outcome, end_offset }: CommittedTxn,
 ) -> StateHash {
-    let ([a, b], [c, d]) = (split_u128(id), split_u128(digest));
-    StateHash::of([a, b, c, d, until_ms, outcome.state_hash().0, end.0])
+    let ([a, b], [c, d]) = (split_u128(id), split_u128(request_digest));
+    StateHash::of_numbers([a, b, c, d, until_ms, outcome.state_hash().0, end_offset.0])
 }
 
 impl IdempotencyKeys {
@@ -62,14 +62,14 @@ impl IdempotencyKeys {
     /// # Errors
     /// Fails if the deadline has passed or is too far ahead, if a different transaction used the same id, or if the
     /// table is full.
-    pub(crate) fn validate(
+    pub(crate) fn check_duplicate(
         &self,
         key: IdempotencyKey,
         digest: [u8; 16],
         log_time_ms: u64,
     ) -> Result<TxnDedupResult, Rejection> {
         let IdempotencyKey { id, until_ms } = key;
-        if let Some(CommittedTxn { digest: stored_digest, outcome, end }) =
+        if let Some(CommittedTxn { request_digest: stored_digest, outcome, end_offset: end }) =
             self.committed.get(&(until_ms, id))
         {
             let is_same = *stored_digest == digest;
@@ -98,8 +98,8 @@ impl IdempotencyKeys {
     }
 
     /// Returns whether a new transaction with this key can be applied at the given log time.
-    pub(crate) fn accepts(&self, key: IdempotencyKey, log_time_ms: u64) -> bool {
-        self.validate(key, [0; 16], log_time_ms) == Ok(TxnDedupResult::Next)
+    pub(crate) fn accepts_new_txn(&self, key: IdempotencyKey, log_time_ms: u64) -> bool {
+        self.check_duplicate(key, [0; 16], log_time_ms) == Ok(TxnDedupResult::Next)
     }
 
     /// Records a committed transaction.
@@ -114,7 +114,7 @@ impl IdempotencyKeys {
         while let Some(&((until_ms, id), known)) = self.committed.get_min()
             && until_ms <= log_time_ms
         {
-            cpu_cost::spend(2);
+            cpu_cost::charge_units(2);
             self.committed.remove(&(until_ms, id));
             self.hash -= entry_hash(IdempotencyKey { id, until_ms }, known);
         }
@@ -153,19 +153,28 @@ mod tests {
     #[test]
     fn retries_are_deduplicated_until_the_key_expires() {
         let (key, mut done) = (IdempotencyKey { id: [1; 16], until_ms: 500 }, IdempotencyKeys::default());
-        let outcome = TxnOutcome { at: Revision(7), failed_compare: None, writes: true, numeric_result: 0 };
-        let known = CommittedTxn { digest: [2; 16], outcome, end: Offset(3) };
-        assert_eq!(done.validate(key, known.digest, 100), Ok(TxnDedupResult::Next));
+        let outcome = TxnOutcome {
+            base_revision: Revision(7),
+            failed_compare: None,
+            has_writes: true,
+            numeric_result: 0,
+        };
+        let known = CommittedTxn { request_digest: [2; 16], outcome, end_offset: Offset(3) };
+        assert_eq!(done.check_duplicate(key, known.request_digest, 100), Ok(TxnDedupResult::Next));
         done.insert(key, known);
-        let again = Ok(TxnDedupResult::Duplicate { outcome, end: known.end });
-        assert_eq!(done.validate(key, known.digest, 499), again);
-        let reused = Rejection::SequenceReused { first: Sequence(0), offset: known.end };
-        assert_eq!(done.validate(key, [3; 16], 499), Err(reused), "a different transaction reuses the id");
+        let again = Ok(TxnDedupResult::Duplicate { outcome, end: known.end_offset });
+        assert_eq!(done.check_duplicate(key, known.request_digest, 499), again);
+        let reused = Rejection::SequenceReused { first: Sequence(0), offset: known.end_offset };
+        assert_eq!(
+            done.check_duplicate(key, [3; 16], 499),
+            Err(reused),
+            "a different transaction reuses the id"
+        );
         done.expire(499);
-        assert_eq!((done.len(), done.validate(key, known.digest, 499)), (1, again));
+        assert_eq!((done.len(), done.check_duplicate(key, known.request_digest, 499)), (1, again));
         done.expire(500);
         assert_eq!(
-            done.validate(key, known.digest, 500),
+            done.check_duplicate(key, known.request_digest, 500),
             Err(Rejection::DeadlinePassed { log_time_ms: 500 })
         );
         assert_eq!((done.len(), done.state_hash()), (0, StateHash::default()));
@@ -174,24 +183,32 @@ mod tests {
     #[test]
     fn at_the_limit_only_new_transactions_are_rejected() {
         let key = |number: usize| IdempotencyKey { id: (number as u128).to_be_bytes(), until_ms: 500 };
-        let outcome = TxnOutcome { at: Revision(7), failed_compare: None, writes: true, numeric_result: 0 };
+        let outcome = TxnOutcome {
+            base_revision: Revision(7),
+            failed_compare: None,
+            has_writes: true,
+            numeric_result: 0,
+        };
         let mut done = IdempotencyKeys::default();
         for number in 0..IDEMPOTENCY_KEYS_MAX {
-            assert!(done.accepts(key(number), 0));
-            done.insert(key(number), CommittedTxn { digest: [2; 16], outcome, end: Offset(3) });
+            assert!(done.accepts_new_txn(key(number), 0));
+            done.insert(
+                key(number),
+                CommittedTxn { request_digest: [2; 16], outcome, end_offset: Offset(3) },
+            );
         }
         let full = Rejection::TooMany {
             of: LimitedResourceKind::IdempotencyKeys,
             limit: IDEMPOTENCY_KEYS_MAX as u64,
         };
-        assert_eq!(done.validate(key(IDEMPOTENCY_KEYS_MAX), [2; 16], 0), Err(full));
-        assert!(matches!(done.validate(key(0), [2; 16], 0), Ok(TxnDedupResult::Duplicate { .. })));
+        assert_eq!(done.check_duplicate(key(IDEMPOTENCY_KEYS_MAX), [2; 16], 0), Err(full));
+        assert!(matches!(done.check_duplicate(key(0), [2; 16], 0), Ok(TxnDedupResult::Duplicate { .. })));
     }
 
     #[test]
     fn deadline_too_far_ahead_is_rejected() {
         let far = IdempotencyKey { id: [1; 16], until_ms: 100 + DEADLINE_AHEAD_MS_MAX + 1 };
-        let rejected = IdempotencyKeys::default().validate(far, [0; 16], 100).unwrap_err();
+        let rejected = IdempotencyKeys::default().check_duplicate(far, [0; 16], 100).unwrap_err();
         assert!(
             matches!(rejected, Rejection::TooLarge { what: InvalidRequestPart::Deadline, .. }),
             "{rejected}"

@@ -26,7 +26,7 @@ pub struct AppendOp {
     /// The lowest sequence number that the producer may still retry.
     pub first_unacked: Sequence,
     /// Byte offset of the stored batch in the entry's data.
-    pub at: usize,
+    pub batch_byte_offset: usize,
 }
 
 /// A human-readable summary of the batch, without its records.
@@ -39,7 +39,7 @@ impl Serialize for AppendOp {
         fields.serialize_field("first_sequence", &batch.first_sequence())?;
         fields.serialize_field("last_sequence", &(batch.end_sequence().0 - 1))?;
         fields.serialize_field("first_unacked", settled)?;
-        fields.serialize_field("records", &batch.count())?;
+        fields.serialize_field("records", &batch.record_count())?;
         fields.serialize_field("bytes", &batch.bytes().len())?;
         match batch.topic() {
             Some(topic) => fields.serialize_field("topic", topic)?,
@@ -53,7 +53,7 @@ impl AppendOp {
     /// Creates the append of a validated batch that is not in an entry yet.
     #[must_use]
     pub fn new(batch: Batch, first_unacked: Sequence) -> Self {
-        Self { batch, first_unacked, at: 0 }
+        Self { batch, first_unacked, batch_byte_offset: 0 }
     }
 
     /// Validates the batch of a request.
@@ -71,24 +71,28 @@ impl AppendOp {
 
 impl StateMachine {
     /// Returns the position that this batch gets if it is appended next.
-    pub(super) fn next_position(&self, batch: &Batch) -> BatchPosition {
+    pub(super) fn next_batch_position(&self, batch: &Batch) -> BatchPosition {
         let topic = batch.topic().map(|name| {
             let topic = self.topics.get(name);
             TopicPosition {
                 id: topic.map_or(self.topics.next_id(), Topic::id),
-                offset: topic.map(Topic::end).unwrap_or_default(),
-                previous: topic.and_then(Topic::last),
-                written_ms: self.wall_ms,
+                offset: topic.map(Topic::end_offset).unwrap_or_default(),
+                previous: topic.and_then(Topic::last_batch_location),
+                written_ms: self.entry_wall_ms,
             }
         });
-        BatchPosition { offset: self.end, previous: self.producers.last_batch(batch.producer()), topic }
+        BatchPosition {
+            offset: self.end_offset,
+            previous: self.producers.last_batch(batch.producer()),
+            topic,
+        }
     }
 
     /// Completes an effect of a transaction, after its earlier effects were applied. The position of a batch depends on
     /// where the batches before it are in the entry, which the evaluation does not know.
-    pub fn assign_position(&self, effect: &mut EntryEffect) {
+    pub fn assign_batch_position(&self, effect: &mut EntryEffect) {
         if let EntryEffect::Append(logged) = effect {
-            logged.assignment = self.next_position(&logged.op.batch);
+            logged.assignment = self.next_batch_position(&logged.op.batch);
         }
     }
 }
@@ -103,7 +107,7 @@ impl WriteOp for AppendOp {
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<BatchPosition>, Rejection> {
         Ok(match state.evaluate_append(&self.batch)? {
             AppendDedupResult::Next => {
-                let position = state.next_position(&self.batch);
+                let position = state.next_batch_position(&self.batch);
                 if position.topic.is_some_and(|topic| topic.id == state.topics.next_id()) {
                     state.check_topics_max(1)?;
                 }
@@ -117,10 +121,14 @@ impl WriteOp for AppendOp {
     }
 
     fn apply(&self, position: BatchPosition, state: &mut StateMachine) -> Response {
-        debug_assert_eq!(position.offset, state.end, "offsets have no gaps");
-        let (offset, count, epoch) = (position.offset, self.batch.count(), self.batch.epoch());
+        debug_assert_eq!(position.offset, state.end_offset, "offsets have no gaps");
+        let (offset, count, epoch) = (position.offset, self.batch.record_count(), self.batch.epoch());
         let bytes = position.prefix_bytes() + self.batch.bytes().len();
-        let location = BatchLocation { index: state.index, at: self.at as u32, bytes: bytes as u32 };
+        let location = BatchLocation {
+            index: state.entry_index,
+            at: self.batch_byte_offset as u32,
+            bytes: bytes as u32,
+        };
         // A sequence number that is not written yet cannot have been acknowledged.
         let first_unacked = self.first_unacked.min(self.batch.first_sequence());
         let chain_bytes_max = state.initial_config.settings().chain_bytes_max;
@@ -131,10 +139,10 @@ impl WriteOp for AppendOp {
             }
             let batch = AppendedBatch {
                 log_offset: offset,
-                count,
+                record_count: count,
                 location,
                 log_time_ms: state.log_time_ms,
-                written_ms,
+                written_at_ms: written_ms,
             };
             state.topics.update(name, |topic| topic.append(batch, chain_bytes_max));
         }
@@ -143,7 +151,7 @@ impl WriteOp for AppendOp {
             let name = state.producers.name(id).map_or_else(|| format!("#{id}").into(), Cow::Borrowed);
             state.groups.apply_append(&name, &self.batch, &position, state.log_time_ms);
         }
-        state.end = state.end.plus(count.into());
+        state.end_offset = state.end_offset.plus(count.into());
         let span = OffsetSpan { offset, topic_offset: position.topic_offset(), count, epoch };
         Response::Append(state.append_response(span, false, Vec::new()))
     }
@@ -151,18 +159,18 @@ impl WriteOp for AppendOp {
 
 impl LoggedOp<AppendOp> {
     pub(super) fn encode(&self, out: &mut BytesMut) {
-        StoredBatch::put(out, &self.assignment, self.op.first_unacked, self.op.batch.bytes());
+        StoredBatch::encode_into(out, &self.assignment, self.op.first_unacked, self.op.batch.bytes());
     }
 
     /// Decodes the body of an effect that ends at byte `end` of the entry's data.
     pub(super) fn decode(has_topic: bool, body: Bytes, end: usize) -> Result<Self, EntryDecodeError> {
         let StoredBatch { position, first_unacked, batch } =
             StoredBatch::from_body(has_topic, body).map_err(|_| EntryDecodeError::Malformed)?;
-        let at = end - position.prefix_bytes() - batch.len();
+        let batch_byte_offset = end - position.prefix_bytes() - batch.len();
         let batch = Batch::parse_trusted(batch).map_err(EntryDecodeError::Batch)?;
         if batch.topic().is_some() != has_topic {
             return Err(EntryDecodeError::Malformed);
         }
-        Ok(Self { op: AppendOp { batch, first_unacked, at }, assignment: position })
+        Ok(Self { op: AppendOp { batch, first_unacked, batch_byte_offset }, assignment: position })
     }
 }

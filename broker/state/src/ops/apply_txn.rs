@@ -18,9 +18,9 @@ impl WriteOp for Commit {
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
         let is_in_sequence = match self.idempotency_key {
-            Some(once) => state.idempotency_keys.accepts(once, state.log_time_ms),
+            Some(once) => state.idempotency_keys.accepts_new_txn(once, state.log_time_ms),
             None if self.is_internal() => true,
-            None => state.producers.expects(self.producer, self.epoch, self.first),
+            None => state.producers.is_next_sequence(self.producer, self.epoch, self.first_sequence),
         };
         let is_alive = |lease: &Option<ProducerId>| lease.is_none_or(|lease| state.sessions.is_alive(lease));
         let is_valid = |written: &KeyWrite| match written {
@@ -32,8 +32,8 @@ impl WriteOp for Commit {
         let holders_live = self.fences.iter().all(|(_, lease)| is_alive(lease));
         if is_in_sequence
             && holders_live
-            && self.at == state.kv.revision()
-            && self.written.iter().all(is_valid)
+            && self.base_revision == state.kv.revision()
+            && self.key_writes.iter().all(is_valid)
         {
             return Ok(WriteEvaluation::Write(()));
         }
@@ -42,7 +42,7 @@ impl WriteOp for Commit {
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         state.apply_commit(self);
-        state.kv.apply(&self.written, &self.values, state.index, self.values_at);
+        state.kv.apply(&self.key_writes, &self.values, state.entry_index, self.values_byte_offset);
         // This response is unused. `txn.rs` has already built the response for the client.
         Response::Rejected(Rejection::OutcomeUnknown)
     }
@@ -52,8 +52,8 @@ impl WriteOp for Commit {
     }
 
     fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
-        let is_valid = self.written.iter().map(KeyWrite::value_bytes).sum::<usize>() == tail.len();
-        (self.values, self.values_at) = (tail, at);
+        let is_valid = self.key_writes.iter().map(KeyWrite::value_bytes).sum::<usize>() == tail.len();
+        (self.values, self.values_byte_offset) = (tail, at);
         is_valid
     }
 }

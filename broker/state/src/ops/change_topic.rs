@@ -12,21 +12,22 @@ impl WriteOp for ChangeTopicRequest {
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
         let (name, topic) = (&self.name, state.topics.get(&self.name));
-        let with_id =
-            |id| topic.filter(|topic| topic.id() == id).ok_or_else(|| TopicError::Deleted.for_topic(name));
+        let with_id = |id| {
+            topic.filter(|topic| topic.id() == id).ok_or_else(|| TopicError::Deleted.into_rejection(name))
+        };
         let is_needed = match self.change {
             TopicChange::Create(retention) => match topic {
                 None => state.check_topics_max(1).map(|()| true)?,
                 Some(topic) if topic.retention() == retention => false,
-                Some(_) => return Err(TopicError::Exists.for_topic(name)),
+                Some(_) => return Err(TopicError::Exists.into_rejection(name)),
             },
             TopicChange::SetRetention(id, retention) => with_id(id)?.retention() != retention,
             TopicChange::Trim(id, before) => {
                 let topic = with_id(id)?;
-                if before > topic.end() {
-                    return Err(state.out_of_range(Some(name), before));
+                if before > topic.end_offset() {
+                    return Err(state.out_of_range_rejection(Some(name), before));
                 }
-                before > topic.first()
+                before > topic.first_offset()
             }
             TopicChange::Delete(id) if with_id(id).is_err() => {
                 return Ok(WriteEvaluation::AlreadyApplied(Response::ChangeTopic(None)));
@@ -36,13 +37,13 @@ impl WriteOp for ChangeTopicRequest {
         Ok(if is_needed {
             WriteEvaluation::Write(())
         } else {
-            WriteEvaluation::AlreadyApplied(describe(state, name))
+            WriteEvaluation::AlreadyApplied(topic_response(state, name))
         })
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        let oldest = state.topics.get(&self.name).and_then(|topic| topic.oldest());
-        if oldest.is_some_and(|oldest| oldest.first_log_offset < state.first) {
+        let oldest = state.topics.get(&self.name).and_then(|topic| topic.oldest_extent());
+        if oldest.is_some_and(|oldest| oldest.first_log_offset < state.first_offset) {
             // Only this topic may have kept the oldest segments.
             state.request_urgent_reclaim();
         }
@@ -54,11 +55,11 @@ impl WriteOp for ChangeTopicRequest {
             TopicChange::Trim(_, before) => state.topics.update(&self.name, |topic| topic.trim(before)),
             TopicChange::Delete(_) => state.topics.remove(&self.name),
         }
-        state.advance_first();
-        describe(state, &self.name)
+        state.advance_first_offset();
+        topic_response(state, &self.name)
     }
 }
 
-fn describe(state: &StateMachine, name: &str) -> Response {
+fn topic_response(state: &StateMachine, name: &str) -> Response {
     Response::ChangeTopic(state.topics.get(name).map(|topic| topic.describe(name)))
 }

@@ -16,11 +16,11 @@ pub struct EndSession {
     /// The id of the session.
     pub session: ProducerId,
     /// Whether a client revoked the session. A revoked session may end before its deadline.
-    pub revoked: bool,
+    pub is_revoked: bool,
     /// The revision at which the leader collected the session's keys.
-    pub at: Revision,
+    pub base_revision: Revision,
     /// The session's keys, which this entry deletes.
-    pub deleted: Vec<KeyWrite>,
+    pub key_deletions: Vec<KeyWrite>,
 }
 
 impl EndSession {
@@ -29,23 +29,23 @@ impl EndSession {
 
     /// Creates the operation that ends an expired session without keys.
     #[must_use]
-    pub fn expired(session: ProducerId) -> Self {
-        Self { session, revoked: false, at: Revision(0), deleted: Vec::new() }
+    pub fn for_expiry(session: ProducerId) -> Self {
+        Self { session, is_revoked: false, base_revision: Revision(0), key_deletions: Vec::new() }
     }
 }
 
 impl StateMachine {
     /// Builds the operation that ends a session and deletes its current keys.
-    pub fn end_session_op(&self, session: ProducerId, revoked: bool) -> EndSession {
+    pub fn end_session_op(&self, session: ProducerId, is_revoked: bool) -> EndSession {
         let keys = self.kv.lease_keys(session, &[]);
-        let deleted = keys.map(|key| KeyWrite::Delete { keys: KeyRange::One(key), count: 1 }).collect();
-        EndSession { session, revoked, at: self.kv.revision(), deleted }
+        let key_deletions = keys.map(|key| KeyWrite::Delete { keys: KeyRange::One(key), count: 1 }).collect();
+        EndSession { session, is_revoked, base_revision: self.kv.revision(), key_deletions }
     }
 
     /// Evaluates a request to revoke a session. The request is idempotent.
     pub(super) fn evaluate_revoke(&self, RevokeRequest { session }: RevokeRequest) -> EvaluationResult {
         match self.evaluate(&Operation::EndSession(self.end_session_op(session, true))) {
-            EvaluationResult::Reject(_) if self.was_granted(session) => {
+            EvaluationResult::Reject(_) if self.was_id_assigned(session) => {
                 EvaluationResult::AlreadyApplied(Response::Revoke(()))
             }
             EvaluationResult::Reject(_) => {
@@ -60,11 +60,11 @@ impl WriteOp for EndSession {
     type Assignment = ();
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        let ends = match self.revoked {
+        let ends = match self.is_revoked {
             true => state.sessions.is_alive(self.session),
             false => state.sessions.is_expired(self.session, state.log_time_ms),
         };
-        match ends && (self.deleted.is_empty() || self.at == state.kv.revision()) {
+        match ends && (self.key_deletions.is_empty() || self.base_revision == state.kv.revision()) {
             true => Ok(WriteEvaluation::Write(())),
             false => Err(Rejection::UnknownProducer),
         }
@@ -72,7 +72,7 @@ impl WriteOp for EndSession {
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         state.end_session(self.session);
-        state.kv.apply(&self.deleted, &[], state.index, 0);
+        state.kv.apply(&self.key_deletions, &[], state.entry_index, 0);
         Response::Revoke(())
     }
 }

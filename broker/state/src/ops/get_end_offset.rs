@@ -13,19 +13,19 @@ impl ReadOp for GetEndRequest {
             // Past end offsets can only be read from the log. See `reads/`.
             return Err(Rejection::Unavailable);
         }
-        Ok(view.state.bounds(self.topic.as_deref(), view.timeline))
+        Ok(view.state.topic_or_log_bounds(self.topic.as_deref(), view.timeline))
     }
 }
 
 impl StateMachine {
     /// Returns the current offset range and revision of the log, on the given timeline.
-    pub fn log_end(&self, timeline: Timeline) -> LogBounds {
-        self.bounds(None, timeline)
+    pub fn log_bounds(&self, timeline: Timeline) -> LogBounds {
+        self.topic_or_log_bounds(None, timeline)
     }
 
     /// Returns the current offset range of a topic, or of the log, and the revision, on the given timeline.
-    pub fn bounds(&self, topic: Option<&str>, timeline: Timeline) -> LogBounds {
-        let Range { start: first, end } = self.offsets(topic);
+    pub fn topic_or_log_bounds(&self, topic: Option<&str>, timeline: Timeline) -> LogBounds {
+        let Range { start: first, end } = self.readable_offsets(topic);
         let topic_id = topic.and_then(|name| self.topics.get(name)).map(Topic::id);
         LogBounds { first, end, revision: self.kv.revision(), timeline, topic_id }
     }

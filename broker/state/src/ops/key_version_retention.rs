@@ -23,18 +23,18 @@ impl WriteOp for RetainRequest {
             state.kv.compact(oldest);
         }
         if let Some(history_ms) = self.history_ms {
-            state.kv.set_history_ms(history_ms);
+            state.kv.set_history_retention_ms(history_ms);
         }
-        Response::Retain(retention(state))
+        Response::Retain(retention_response(state))
     }
 }
 
 impl ReadOp for RetainRequest {
     fn execute(&self, view: ReadContext<'_>) -> Result<RetainResponse, Rejection> {
-        Ok(retention(view.state))
+        Ok(retention_response(view.state))
     }
 }
 
-fn retention(state: &StateMachine) -> RetainResponse {
-    RetainResponse { oldest: state.kv.oldest(), history_ms: state.kv.history_ms() }
+fn retention_response(state: &StateMachine) -> RetainResponse {
+    RetainResponse { oldest: state.kv.oldest_revision(), history_ms: state.kv.history_retention_ms() }
 }

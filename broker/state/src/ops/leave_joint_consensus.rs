@@ -25,7 +25,7 @@ impl WriteOp for LeaveJoint {
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        state.set_members(state.members.finalized());
+        state.set_members(state.members.after_leave_joint());
         Response::ChangeMember(())
     }
 }

@@ -1,6 +1,6 @@
 //! `ListTopicsRequest` returns a page of the topics.
 
-use sequor_protocol::{ListTopicsRequest, ListTopicsResponse, Rejection, encoding::size_of};
+use sequor_protocol::{ListTopicsRequest, ListTopicsResponse, Rejection, encoding::encoded_size};
 
 use super::{ReadContext, ReadOp};
 use crate::pagination::take_page;
@@ -13,7 +13,8 @@ impl ReadOp for ListTopicsRequest {
             .topics
             .iter_from(&self.from)
             .take_while(|(name, _)| self.limit != 1 || ***name == self.from);
-        let (topics, next) = take_page(all.map(|(name, topic)| topic.describe(name)), self.limit, size_of);
+        let (topics, next) =
+            take_page(all.map(|(name, topic)| topic.describe(name)), self.limit, encoded_size);
         // The broker adds the erasure, which depends on its segments.
         Ok(ListTopicsResponse { topics, next: next.map(|next| next.name), erasure: None })
     }

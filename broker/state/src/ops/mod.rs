@@ -64,15 +64,15 @@ use sequor_protocol::{
     ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
     ListTopicsRequest, OpenProducerRequest, OpenSessionRequest, ProtocolFeature, RangeRequest, Rejection,
     Request, ResolveRequest, Response, RetainRequest, RetireRequest, Revision, RevokeRequest, Rpc,
-    SequenceOutcome, SubscribeRequest, Timeline, TrimRequest, WatchQuery, batch::Batch, encoding::size_of,
-    limits::LEASE_KEYS_BYTES_MAX, ops::RpcDescriptor, stored_batch,
+    SequenceOutcome, SubscribeRequest, Timeline, TrimRequest, WatchQuery, batch::Batch,
+    encoding::encoded_size, limits::LEASE_KEYS_BYTES_MAX, ops::RpcDescriptor, stored_batch,
 };
 use serde::{Serialize, Serializer, de::DeserializeOwned};
 pub use split_extent::{ExtentBatch, SplitExtent};
 pub use trim_topic::TrimTopic;
 
 use super::{
-    entry_effects::{EFFECT_HEADER_BYTES, EntryDecodeError, put_effect, take_effect},
+    entry_effects::{EFFECT_HEADER_BYTES, EntryDecodeError, decode_effect, encode_effect},
     state_machine::StateMachine,
 };
 use crate::keys::{
@@ -157,7 +157,7 @@ pub struct ReadContext<'a> {
 ///
 /// A client may send a *newer* epoch than this broker knows. Rejecting that epoch is not final, because a deposed
 /// leader would reject it too.
-pub fn is_final(operation: &Operation, evaluation: &EvaluationResult) -> bool {
+pub fn is_evaluation_final(operation: &Operation, evaluation: &EvaluationResult) -> bool {
     match evaluation {
         EvaluationResult::AlreadyApplied(Response::Append(appended)) => appended.duplicate,
         EvaluationResult::AlreadyApplied(Response::Resolve(resolved)) => {
@@ -193,12 +193,12 @@ where
     C::Assignment: Serialize + DeserializeOwned,
 {
     /// Returns the encoded size of the operation in an entry, in bytes.
-    fn bytes(&self) -> usize {
-        EFFECT_HEADER_BYTES + size_of(&(&self.op, &self.assignment)) + self.op.payload().len()
+    fn encoded_bytes(&self) -> usize {
+        EFFECT_HEADER_BYTES + encoded_size(&(&self.op, &self.assignment)) + self.op.payload().len()
     }
 
-    fn read(body: &Bytes, end: usize) -> Result<Self, EntryDecodeError> {
-        let ((op, assignment), tail) = take_effect::<(C, C::Assignment)>(body)?;
+    fn decode_body(body: &Bytes, end: usize) -> Result<Self, EntryDecodeError> {
+        let ((op, assignment), tail) = decode_effect::<(C, C::Assignment)>(body)?;
         let (mut done, at) = (Self { op, assignment }, end - tail.len());
         if done.op.set_payload(tail, at) { Ok(done) } else { Err(EntryDecodeError::Malformed) }
     }
@@ -314,26 +314,26 @@ macro_rules! operations {
             }
 
             /// Returns the maximum encoded size of the operation in an entry, in bytes.
-            pub fn bytes_max(&self) -> usize {
+            pub fn encoded_bytes_max(&self) -> usize {
                 match self {
                     Self::Append(op) => op.stored_bytes(),
-                    Self::Txn(transaction) => transaction.bytes_max,
+                    Self::Txn(transaction) => transaction.encoded_bytes_max,
                     Self::Revoke(_) => LEASE_KEYS_BYTES_MAX + 2 * ASSIGNMENT_BYTES_MAX,
-                    $(Self::$op(op) => EFFECT_HEADER_BYTES + size_of(op) + ASSIGNMENT_BYTES_MAX,)+
-                    $(Self::$internal(op) => EFFECT_HEADER_BYTES + size_of(op) + op.payload().len() + ASSIGNMENT_BYTES_MAX,)+
+                    $(Self::$op(op) => EFFECT_HEADER_BYTES + encoded_size(op) + ASSIGNMENT_BYTES_MAX,)+
+                    $(Self::$internal(op) => EFFECT_HEADER_BYTES + encoded_size(op) + op.payload().len() + ASSIGNMENT_BYTES_MAX,)+
                 }
             }
 
             /// Evaluates the operation against the state. Only transactions read `values`.
             pub fn evaluate(&self, state: &StateMachine, values: &dyn ValueReader) -> EvaluationResult {
                 match self {
-                    Self::Append(op) => evaluate_with(op, state, EntryEffect::Append),
+                    Self::Append(op) => evaluate_write_op(op, state, EntryEffect::Append),
                     Self::Txn(transaction) => {
                         state.evaluate_txn(transaction, values).unwrap_or_else(EvaluationResult::Reject)
                     }
                     Self::Revoke(op) => state.evaluate_revoke(*op),
-                    $(Self::$op(op) => evaluate_with(op, state, EntryEffect::$op),)+
-                    $(Self::$internal(op) => evaluate_with(op, state, EntryEffect::$internal),)+
+                    $(Self::$op(op) => evaluate_write_op(op, state, EntryEffect::$op),)+
+                    $(Self::$internal(op) => evaluate_write_op(op, state, EntryEffect::$internal),)+
                 }
             }
         }
@@ -389,23 +389,23 @@ macro_rules! operations {
 
             /// Returns the encoded size of the effect in an entry, in bytes.
             #[must_use]
-            pub fn bytes(&self) -> usize {
+            pub fn encoded_bytes(&self) -> usize {
                 match self {
                     Self::Append(logged) => logged.op.stored_bytes(),
-                    $(Self::$op(logged) => logged.bytes(),)+
-                    $(Self::$internal(logged) => logged.bytes(),)+
+                    $(Self::$op(logged) => logged.encoded_bytes(),)+
+                    $(Self::$internal(logged) => logged.encoded_bytes(),)+
                 }
             }
 
             /// Records the byte offset at which the effect ends in its entry's data, which locates its values or
             /// batches.
-            pub fn set_end_position(&mut self, end: usize) {
+            pub fn set_end_byte_offset(&mut self, end: usize) {
                 match self {
-                    Self::Commit(logged) => logged.op.values_at = end - logged.op.values.len(),
-                    Self::RelocateValues(logged) => logged.op.values_at = end - logged.op.values.len(),
-                    Self::RelocateChanges(logged) => logged.op.values_at = end - logged.op.values.len(),
-                    Self::RelocateRecords(logged) => logged.op.batches_at = end - logged.op.batches.len(),
-                    Self::Append(logged) => logged.op.at = end - logged.op.stored_bytes(),
+                    Self::Commit(logged) => logged.op.values_byte_offset = end - logged.op.values.len(),
+                    Self::RelocateValues(logged) => logged.op.values_byte_offset = end - logged.op.values.len(),
+                    Self::RelocateChanges(logged) => logged.op.values_byte_offset = end - logged.op.values.len(),
+                    Self::RelocateRecords(logged) => logged.op.batches_byte_offset = end - logged.op.batches.len(),
+                    Self::Append(logged) => logged.op.batch_byte_offset = end - logged.op.stored_bytes(),
                     _ => {}
                 }
             }
@@ -413,8 +413,8 @@ macro_rules! operations {
             pub(crate) fn encode(&self, out: &mut BytesMut) {
                 match self {
                     Self::Append(logged) => logged.encode(out),
-                    $(Self::$op(logged) => put_effect($request::OPCODE, &(&logged.op, &logged.assignment), logged.op.payload(), out),)+
-                    $(Self::$internal(logged) => put_effect($internal::OPCODE, &(&logged.op, &logged.assignment), logged.op.payload(), out),)+
+                    $(Self::$op(logged) => encode_effect($request::OPCODE, &(&logged.op, &logged.assignment), logged.op.payload(), out),)+
+                    $(Self::$internal(logged) => encode_effect($internal::OPCODE, &(&logged.op, &logged.assignment), logged.op.payload(), out),)+
                 }
             }
 
@@ -424,8 +424,8 @@ macro_rules! operations {
                 match u16::try_from(opcode).unwrap_or_default() {
                     stored_batch::KIND => LoggedOp::decode(false, body, end).map(Self::Append),
                     stored_batch::TOPIC_KIND => LoggedOp::decode(true, body, end).map(Self::Append),
-                    $($request::OPCODE => LoggedOp::read(&body, end).map(Self::$op),)+
-                    $($internal::OPCODE => LoggedOp::read(&body, end).map(Self::$internal),)+
+                    $($request::OPCODE => LoggedOp::decode_body(&body, end).map(Self::$op),)+
+                    $($internal::OPCODE => LoggedOp::decode_body(&body, end).map(Self::$internal),)+
                     _ => Err(EntryDecodeError::UnknownEffect(opcode)),
                 }
             }
@@ -450,7 +450,7 @@ pub struct KeyChanges<'a> {
     /// The revision before the change.
     pub prev_revision: Revision,
     /// The writes to keys, in order. Never empty.
-    pub written: &'a [KeyWrite],
+    pub key_writes: &'a [KeyWrite],
     /// The concatenated values.
     pub values: Bytes,
 }
@@ -458,15 +458,15 @@ pub struct KeyChanges<'a> {
 impl KeyChanges<'_> {
     /// Returns the encoded size of the writes and their values, in bytes.
     #[must_use]
-    pub fn bytes(&self) -> usize {
-        size_of(&self.written) + self.values.len()
+    pub fn encoded_bytes(&self) -> usize {
+        encoded_size(&self.key_writes) + self.values.len()
     }
 }
 
 impl EntryEffect {
     /// Returns the number of key writes in this effect. See `KeyWrite::change_count`.
     pub fn key_write_count(&self) -> usize {
-        self.key_changes().map_or(0, |change| change.written.iter().map(KeyWrite::change_count).sum())
+        self.key_changes().map_or(0, |change| change.key_writes.iter().map(KeyWrite::change_count).sum())
     }
 
     /// Returns the changes that this effect makes to keys, if any.
@@ -474,16 +474,18 @@ impl EntryEffect {
     pub fn key_changes(&self) -> Option<KeyChanges<'_>> {
         let change = match self {
             Self::Commit(done) => KeyChanges {
-                prev_revision: done.op.at,
-                written: &done.op.written,
+                prev_revision: done.op.base_revision,
+                key_writes: &done.op.key_writes,
                 values: done.op.values.clone(),
             },
-            Self::EndSession(done) => {
-                KeyChanges { prev_revision: done.op.at, written: &done.op.deleted, values: Bytes::new() }
-            }
+            Self::EndSession(done) => KeyChanges {
+                prev_revision: done.op.base_revision,
+                key_writes: &done.op.key_deletions,
+                values: Bytes::new(),
+            },
             _ => return None,
         };
-        (!change.written.is_empty()).then_some(change)
+        (!change.key_writes.is_empty()).then_some(change)
     }
 }
 
@@ -500,7 +502,7 @@ operations! {
     broker: GetStatus BackupChunk;
 }
 
-fn evaluate_with<C: WriteOp>(
+fn evaluate_write_op<C: WriteOp>(
     op: &C,
     state: &StateMachine,
     effect: impl FnOnce(LoggedOp<C>) -> EntryEffect,

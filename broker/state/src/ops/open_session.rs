@@ -35,7 +35,7 @@ impl WriteOp for OpenSessionRequest {
         if self.requested_id.is_none() {
             state.id_counter = state.id_counter.max(Token(id.0));
         }
-        state.producers.apply_open_session(id, self.instance, state.end);
+        state.producers.apply_open_session(id, self.instance, state.end_offset);
         state.sessions.apply_open(id, self, state.log_time_ms);
         let info = state.producers.describe_by_id(id);
         Response::OpenSession(info.expect("the session was just inserted"))

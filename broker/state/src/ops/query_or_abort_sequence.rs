@@ -40,6 +40,6 @@ impl WriteOp for ResolveRequest {
 
 impl ReadOp for ResolveRequest {
     fn execute(&self, view: ReadContext<'_>) -> Result<SequenceOutcome, Rejection> {
-        view.state.resolve(self.producer, self.sequence)
+        view.state.sequence_outcome(self.producer, self.sequence)
     }
 }

@@ -23,11 +23,15 @@ impl WriteOp for RaiseFeatureLevel {
     type Assignment = ();
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        if self.level > state.level { Ok(WriteEvaluation::Write(())) } else { Err(Rejection::Unavailable) }
+        if self.level > state.feature_level {
+            Ok(WriteEvaluation::Write(()))
+        } else {
+            Err(Rejection::Unavailable)
+        }
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        state.level = self.level;
+        state.feature_level = self.level;
         Response::Rejected(Rejection::Unavailable)
     }
 }

@@ -13,14 +13,14 @@ impl ReadOp for RangeRequest {
     fn execute(&self, view: ReadContext<'_>) -> Result<RangeResult, Rejection> {
         let (kv, query) = (&view.state.kv, &self.query);
         let page = match &query.keys {
-            KeyRange::One(key) if self.history => history(key, query, view)?,
-            _ => KvReader::for_page(kv, kv.resolve_revision(query.at)?, view.values).into_selection(query)?,
+            KeyRange::One(key) if self.history => key_history_page(key, query, view)?,
+            _ => KvReader::for_page(kv, kv.resolve_revision(query.at)?, view.values).into_key_page(query)?,
         };
-        Ok(RangeResult { page, revision: kv.revision(), end: view.state.end })
+        Ok(RangeResult { page, revision: kv.revision(), end: view.state.end_offset })
     }
 }
 
-fn history(key: &Bytes, query: &RangeQuery, view: ReadContext<'_>) -> Result<KeyPage, Rejection> {
+fn key_history_page(key: &Bytes, query: &RangeQuery, view: ReadContext<'_>) -> Result<KeyPage, Rejection> {
     let kv = &view.state.kv;
     let mut reader = KvReader::for_page(kv, kv.revision(), view.values);
     let mut page = KeyPage::default();

@@ -20,7 +20,7 @@ pub struct RelocateChanges {
     /// The revision before the first copied one.
     pub prev_revision: Revision,
     /// The writes of each revision.
-    pub revisions: Vec<Vec<KeyWrite>>,
+    pub writes_by_revision: Vec<Vec<KeyWrite>>,
     /// Every change that an entry before this index made is now copied or compacted.
     pub scanned_index: Index,
     /// The written values, concatenated.
@@ -28,7 +28,7 @@ pub struct RelocateChanges {
     pub values: Bytes,
     /// Byte offset of the values in the entry's data.
     #[serde(skip)]
-    pub values_at: usize,
+    pub values_byte_offset: usize,
 }
 
 impl RelocateChanges {
@@ -38,10 +38,10 @@ impl RelocateChanges {
     /// Iterates over the copied changes, oldest first.
     pub fn changes(&self) -> impl Iterator<Item = KeyChanges<'_>> {
         let mut rest = self.values.clone();
-        (0..).zip(&self.revisions).map(move |(number, written)| KeyChanges {
+        (0..).zip(&self.writes_by_revision).map(move |(number, key_writes)| KeyChanges {
             prev_revision: self.prev_revision.plus(number),
-            written,
-            values: rest.split_to(written.iter().map(KeyWrite::value_bytes).sum()),
+            key_writes,
+            values: rest.split_to(key_writes.iter().map(KeyWrite::value_bytes).sum()),
         })
     }
 }
@@ -50,8 +50,8 @@ impl WriteOp for RelocateChanges {
     type Assignment = ();
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        let last = Revision(self.prev_revision.0.saturating_add(self.revisions.len() as u64));
-        match last <= state.kv.revision() && self.scanned_index <= state.index {
+        let last = Revision(self.prev_revision.0.saturating_add(self.writes_by_revision.len() as u64));
+        match last <= state.kv.revision() && self.scanned_index <= state.entry_index {
             true => Ok(WriteEvaluation::Write(())),
             false => Err(Rejection::Unavailable),
         }
@@ -60,10 +60,10 @@ impl WriteOp for RelocateChanges {
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         let mut start = 0;
         for change in self.changes() {
-            for written in change.written {
+            for written in change.key_writes {
                 let KeyWrite::Put { key, .. } = written else { continue };
                 let value = &self.values[start..start + written.value_bytes()];
-                let copy = StoredValueRef::new(value, state.index, self.values_at + start);
+                let copy = StoredValueRef::new(value, state.entry_index, self.values_byte_offset + start);
                 state.kv.relocate_value(key, change.prev_revision.plus(1), copy);
                 start += value.len();
             }
@@ -78,7 +78,8 @@ impl WriteOp for RelocateChanges {
 
     fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
         self.values = tail;
-        self.values_at = at;
-        self.revisions.iter().flatten().map(KeyWrite::value_bytes).sum::<usize>() == self.values.len()
+        self.values_byte_offset = at;
+        self.writes_by_revision.iter().flatten().map(KeyWrite::value_bytes).sum::<usize>()
+            == self.values.len()
     }
 }

@@ -15,35 +15,38 @@ use crate::{cpu_cost, state_machine::StateMachine, topics::topic::Topic};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RelocateRecords {
     /// The name of the topic.
-    pub name: String,
+    pub topic_name: String,
     /// The topic offset of the extent's first readable record.
-    pub first: Offset,
+    pub first_offset: Offset,
     /// The stored batches, concatenated. They are unchanged, except that the first one has lost its trimmed records.
     #[serde(skip)]
     pub batches: Bytes,
     /// Byte offset of the batches in the entry's data.
     #[serde(skip)]
-    pub batches_at: usize,
+    pub batches_byte_offset: usize,
 }
 
 impl RelocateRecords {
     /// The opcode in the log.
     pub(super) const OPCODE: u16 = 0x4006;
 
-    /// Returns whether the batches are exactly those of `topic` from `first` to the end of their extent.
+    /// Returns whether the batches are exactly those of `topic` from `first_offset` to the end of their extent.
     fn is_whole_extent(&self, topic: &Topic) -> Option<bool> {
-        let extent = topic.extents_from(self.first).next()?;
+        let extent = topic.extents_from(self.first_offset).next()?;
         let (mut rest, mut next) = (self.batches.clone(), None);
         while !rest.is_empty() {
-            cpu_cost::spend(1);
-            let stored = StoredBatch::take(&mut rest).ok()?;
+            cpu_cost::charge_units(1);
+            let stored = StoredBatch::take_unverified(&mut rest).ok()?;
             let start = stored.position.topic.filter(|position| position.id == topic.id())?.offset;
-            let end = start.plus(Batch::parse_trusted(stored.batch).ok()?.count().into());
-            if !next.replace(end).map_or((start..end).contains(&self.first), |next| next == start) {
+            let end = start.plus(Batch::parse_trusted(stored.batch).ok()?.record_count().into());
+            if !next.replace(end).map_or((start..end).contains(&self.first_offset), |next| next == start) {
                 return Some(false);
             }
         }
-        Some(self.first == extent.start.max(topic.first()) && next == Some(extent.end))
+        Some(
+            self.first_offset == extent.start_offset.max(topic.first_offset())
+                && next == Some(extent.end_offset),
+        )
     }
 }
 
@@ -51,16 +54,16 @@ impl WriteOp for RelocateRecords {
     type Assignment = ();
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        match state.topics.get(&self.name).and_then(|topic| self.is_whole_extent(topic)) {
+        match state.topics.get(&self.topic_name).and_then(|topic| self.is_whole_extent(topic)) {
             Some(true) => Ok(WriteEvaluation::Write(())),
             _ => Err(Rejection::Unavailable),
         }
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        let (at, bytes) = (self.batches_at as u32, self.batches.len() as u32);
-        let location = BatchLocation { index: state.index, at, bytes };
-        state.topics.update(&self.name, |topic| topic.relocate(self.first, location));
+        let (at, bytes) = (self.batches_byte_offset as u32, self.batches.len() as u32);
+        let location = BatchLocation { index: state.entry_index, at, bytes };
+        state.topics.update(&self.topic_name, |topic| topic.relocate_extent(self.first_offset, location));
         // No client waits for this response.
         Response::Rejected(Rejection::Unavailable)
     }
@@ -70,7 +73,7 @@ impl WriteOp for RelocateRecords {
     }
 
     fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
-        (self.batches, self.batches_at) = (tail, at);
+        (self.batches, self.batches_byte_offset) = (tail, at);
         true
     }
 }

@@ -19,9 +19,9 @@ pub struct RelocatedKey {
     /// The key.
     pub key: Bytes,
     /// The revision that wrote the value.
-    pub modified: Revision,
+    pub mod_revision: Revision,
     /// Length of the value in bytes.
-    pub bytes: u32,
+    pub value_bytes: u32,
 }
 
 /// Rewrites live values at the end of the log, so that the brokers can delete the segments that held them.
@@ -36,13 +36,13 @@ pub struct RelocateValues {
     pub values: Bytes,
     /// Byte offset of the values in the entry's data.
     #[serde(skip)]
-    pub values_at: usize,
+    pub values_byte_offset: usize,
 }
 
 impl RelocateValues {
     /// Creates a relocation of no values: a no-op entry that only advances the applied index.
     pub fn empty(frees: bool) -> Self {
-        Self { keys: Vec::new(), frees_space: frees, values: Bytes::new(), values_at: 0 }
+        Self { keys: Vec::new(), frees_space: frees, values: Bytes::new(), values_byte_offset: 0 }
     }
 
     /// The opcode in the log.
@@ -51,17 +51,17 @@ impl RelocateValues {
     /// Requests that the trimmed segments be deleted, if `frees_space` is set.
     pub(crate) fn request_reclaim(&self, state: &mut StateMachine) {
         if self.frees_space {
-            state.last_reclaim_index = state.index;
+            state.last_reclaim_index = state.entry_index;
         }
     }
 
     /// Returns each key with its value and the byte offset of that value in the entry's data.
-    fn with_values(&self) -> impl Iterator<Item = (&RelocatedKey, &[u8], usize)> {
+    fn keys_with_values(&self) -> impl Iterator<Item = (&RelocatedKey, &[u8], usize)> {
         let mut start = 0;
         self.keys.iter().map(move |relocated| {
-            let value = start..start + relocated.bytes as usize;
+            let value = start..start + relocated.value_bytes as usize;
             start = value.end;
-            (relocated, &self.values[value.clone()], self.values_at + value.start)
+            (relocated, &self.values[value.clone()], self.values_byte_offset + value.start)
         })
     }
 }
@@ -74,8 +74,8 @@ impl WriteOp for RelocateValues {
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        for (RelocatedKey { key, modified, .. }, value, at) in self.with_values() {
-            state.kv.relocate_value(key, *modified, StoredValueRef::new(value, state.index, at));
+        for (RelocatedKey { key, mod_revision, .. }, value, at) in self.keys_with_values() {
+            state.kv.relocate_value(key, *mod_revision, StoredValueRef::new(value, state.entry_index, at));
         }
         self.request_reclaim(state);
         // No client waits for this response.
@@ -87,9 +87,9 @@ impl WriteOp for RelocateValues {
     }
 
     fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
-        let is_valid =
-            self.keys.iter().map(|relocated| u64::from(relocated.bytes)).sum::<u64>() == tail.len() as u64;
-        (self.values, self.values_at) = (tail, at);
+        let is_valid = self.keys.iter().map(|relocated| u64::from(relocated.value_bytes)).sum::<u64>()
+            == tail.len() as u64;
+        (self.values, self.values_byte_offset) = (tail, at);
         is_valid
     }
 }

@@ -32,8 +32,8 @@ impl WriteOp for RetireRequest {
             }
             Ok(_) if self.delete => {
                 if let Some(name) = state.producers.name(self.producer) {
-                    let reach = state.producer(self.producer)?.end_offset().unwrap_or(state.end);
-                    state.groups.check_processed(name, reach, state)?;
+                    let reach = state.producer(self.producer)?.end_offset().unwrap_or(state.end_offset);
+                    state.groups.check_producer_consumed(name, reach, state)?;
                 }
                 Ok(WriteEvaluation::Write(()))
             }

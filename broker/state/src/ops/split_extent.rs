@@ -21,7 +21,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SplitExtent {
     /// The name of the topic.
-    pub name: String,
+    pub topic_name: String,
     /// The new extents, in order.
     parts: Vec<Extent>,
 }
@@ -30,15 +30,15 @@ pub struct SplitExtent {
 #[derive(Clone, Copy, Debug)]
 pub struct ExtentBatch {
     /// The topic offset of the first record.
-    pub start: Offset,
+    pub topic_offset: Offset,
     /// The log offset of the first record.
     pub log_offset: Offset,
     /// Number of records.
-    pub count: u32,
+    pub record_count: u32,
     /// The stored size in bytes.
     pub bytes: u32,
     /// When the batch was written, in milliseconds since the Unix epoch.
-    pub written_ms: u64,
+    pub written_at_ms: u64,
     /// The location from which a chain that ends with this batch is read.
     pub chain_end: BatchLocation,
 }
@@ -54,22 +54,25 @@ impl SplitExtent {
     ///
     /// Panics if the topic or `batches` is empty.
     #[must_use]
-    pub fn new(name: String, topic: &Topic, batches: &[ExtentBatch], log_time_ms: u64) -> Self {
-        let extent = topic.oldest().expect("the topic has records");
+    pub fn new(topic_name: String, topic: &Topic, batches: &[ExtentBatch], log_time_ms: u64) -> Self {
+        let extent = topic.oldest_extent().expect("the topic has records");
         let time_ms = |batch: &ExtentBatch| {
-            let since_first_ms = batch.written_ms.saturating_sub(batches[0].written_ms);
-            let until_last_ms = extent.last_written_ms.saturating_sub(batch.written_ms);
-            let from_last_ms = extent.last_time_ms.saturating_sub(until_last_ms);
-            extent.first_time_ms.saturating_add(since_first_ms).clamp(from_last_ms, extent.last_time_ms)
+            let since_first_ms = batch.written_at_ms.saturating_sub(batches[0].written_at_ms);
+            let until_last_ms = extent.last_written_at_ms.saturating_sub(batch.written_at_ms);
+            let from_last_ms = extent.last_log_time_ms.saturating_sub(until_last_ms);
+            extent
+                .first_log_time_ms
+                .saturating_add(since_first_ms)
+                .clamp(from_last_ms, extent.last_log_time_ms)
         };
         let size = |batches: &[ExtentBatch]| batches.iter().map(|batch| batch.bytes).sum::<u32>();
-        let mut newer_bytes = topic.bytes() - extent.bytes() + u64::from(size(batches));
+        let mut newer_bytes = topic.stored_bytes() - extent.bytes() + u64::from(size(batches));
         let excess = batches.iter().take_while(|batch| {
             newer_bytes -= u64::from(batch.bytes);
-            topic.retention().bytes().is_some_and(|limit| newer_bytes >= limit)
+            topic.retention().size_limit_bytes().is_some_and(|limit| newer_bytes >= limit)
                 || topic
                     .retention()
-                    .age_ms()
+                    .age_limit_ms()
                     .is_some_and(|age_ms| time_ms(batch).saturating_add(age_ms) <= log_time_ms)
         });
         let (older, newer) = batches.split_at(excess.count().min(batches.len() - 1).max(1));
@@ -77,33 +80,33 @@ impl SplitExtent {
             let first = batches.first()?;
             let last = batches.last()?;
             Some(Extent {
-                start: first.start,
-                end: last.start.plus(last.count.into()),
+                start_offset: first.topic_offset,
+                end_offset: last.topic_offset.plus(last.record_count.into()),
                 first_log_offset: first.log_offset.max(extent.first_log_offset),
-                end_log_offset: last.log_offset.plus(last.count.into()),
+                end_log_offset: last.log_offset.plus(last.record_count.into()),
                 first_index: first.chain_end.index,
-                first_time_ms: time_ms(first),
-                last_time_ms: batches.iter().map(time_ms).max()?,
-                last_written_ms: last.written_ms,
-                chain: BatchChain::of_batches(last.chain_end, size(batches), batches.len()),
+                first_log_time_ms: time_ms(first),
+                last_log_time_ms: batches.iter().map(time_ms).max()?,
+                last_written_at_ms: last.written_at_ms,
+                chain: BatchChain::from_batches(last.chain_end, size(batches), batches.len()),
             })
         };
-        Self { name, parts: [older, newer].into_iter().filter_map(part).collect() }
+        Self { topic_name, parts: [older, newer].into_iter().filter_map(part).collect() }
     }
 
     /// Returns whether the parts are valid, and have exactly the readable records of the oldest extent of `topic`.
-    fn covers_oldest(&self, topic: &Topic) -> Option<bool> {
-        let oldest = topic.oldest()?;
+    fn covers_oldest_extent(&self, topic: &Topic) -> Option<bool> {
+        let oldest = topic.oldest_extent()?;
         let first = self.parts.first()?;
         let is_valid = |part: &Extent| {
-            part.start < part.end
+            part.start_offset < part.end_offset
                 && part.bytes() <= oldest.bytes()
-                && [part.first_time_ms, part.last_time_ms, oldest.last_time_ms].is_sorted()
+                && [part.first_log_time_ms, part.last_log_time_ms, oldest.last_log_time_ms].is_sorted()
         };
         Some(
-            (first.start..first.end).contains(&topic.first())
-                && self.parts.last()?.end == oldest.end
-                && self.parts.windows(2).all(|pair| pair[0].end == pair[1].start)
+            (first.start_offset..first.end_offset).contains(&topic.first_offset())
+                && self.parts.last()?.end_offset == oldest.end_offset
+                && self.parts.windows(2).all(|pair| pair[0].end_offset == pair[1].start_offset)
                 && self.parts.iter().all(is_valid),
         )
     }
@@ -113,14 +116,14 @@ impl WriteOp for SplitExtent {
     type Assignment = ();
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        match state.topics.get(&self.name).and_then(|topic| self.covers_oldest(topic)) {
+        match state.topics.get(&self.topic_name).and_then(|topic| self.covers_oldest_extent(topic)) {
             Some(true) => Ok(WriteEvaluation::Write(())),
             _ => Err(Rejection::Unavailable),
         }
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        state.topics.update(&self.name, |topic| topic.replace_oldest(&self.parts));
+        state.topics.update(&self.topic_name, |topic| topic.replace_oldest_extent(&self.parts));
         // No client waits for this response.
         Response::Rejected(Rejection::Unavailable)
     }

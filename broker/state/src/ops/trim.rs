@@ -16,23 +16,25 @@ impl WriteOp for TrimRequest {
     type Assignment = ();
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        if self.before > state.end {
-            return Err(state.out_of_range(None, self.before));
+        if self.before > state.end_offset {
+            return Err(state.out_of_range_rejection(None, self.before));
         }
         // With `reclaim_now`, log an entry even if nothing is trimmed, so that the brokers free what they can by now.
         Ok(match self.before > state.trim_target || self.reclaim_now {
             true => WriteEvaluation::Write(()),
-            false => WriteEvaluation::AlreadyApplied(Response::Trim(TrimResponse { first: state.first })),
+            false => {
+                WriteEvaluation::AlreadyApplied(Response::Trim(TrimResponse { first: state.first_offset }))
+            }
         })
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         state.trim_target = state.trim_target.max(self.before);
-        state.advance_first();
+        state.advance_first_offset();
         match self.reclaim_now {
             true => state.request_urgent_reclaim(),
             false => state.urgent_reclaim_until_ms = 0,
         }
-        Response::Trim(TrimResponse { first: state.first })
+        Response::Trim(TrimResponse { first: state.first_offset })
     }
 }

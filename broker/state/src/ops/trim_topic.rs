@@ -17,9 +17,9 @@ pub struct TrimTopic {
     /// The name of the topic.
     pub name: String,
     /// The topic offset of the first record to keep.
-    pub before: Offset,
+    pub new_first_offset: Offset,
     /// The log offset of that record and the entry that holds it, if the leader has read it.
-    pub located_at: Option<(Offset, Index)>,
+    pub first_record_location: Option<(Offset, Index)>,
 }
 
 impl TrimTopic {
@@ -32,7 +32,7 @@ impl WriteOp for TrimTopic {
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
         match state.topics.get(&self.name) {
-            Some(topic) if (topic.first()..=topic.end()).contains(&self.before) => {
+            Some(topic) if (topic.first_offset()..=topic.end_offset()).contains(&self.new_first_offset) => {
                 Ok(WriteEvaluation::Write(()))
             }
             _ => Err(Rejection::Unavailable),
@@ -41,13 +41,13 @@ impl WriteOp for TrimTopic {
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         state.topics.update(&self.name, |topic| {
-            topic.trim(self.before);
-            if let Some((log_offset, index)) = self.located_at {
-                topic.locate_first(log_offset, index);
+            topic.trim(self.new_first_offset);
+            if let Some((log_offset, index)) = self.first_record_location {
+                topic.set_first_record_location(log_offset, index);
             }
         });
-        state.advance_first();
-        state.last_expiry_index = state.index;
+        state.advance_first_offset();
+        state.last_topic_expiry_index = state.entry_index;
         // No client waits for this response.
         Response::Rejected(Rejection::Unavailable)
     }

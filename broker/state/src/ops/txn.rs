@@ -46,26 +46,28 @@ impl StateMachine {
         values: &dyn ValueReader,
     ) -> Result<EvaluationResult, Rejection> {
         let request = &transaction.request;
-        let (sequences, digest) = ((request.first, transaction.end()), transaction.digest);
+        let (sequences, digest) = ((request.first, transaction.end_sequence()), transaction.digest);
         let status = match request.idempotency_key {
-            Some(once) => self.idempotency_keys.validate(once, digest, self.log_time_ms)?,
+            Some(once) => self.idempotency_keys.check_duplicate(once, digest, self.log_time_ms)?,
             None => self.producer(request.producer)?.evaluate_commit(request.epoch, sequences, digest)?,
         };
         let TxnDedupResult::Duplicate { outcome, end } = status else {
             return self.evaluate_new_txn(transaction, values);
         };
-        let at = outcome.at;
-        inject_bug!(RetryReevaluated if at >= self.kv.oldest(), let at = self.kv.revision());
+        let at = outcome.base_revision;
+        inject_bug!(RetryReevaluated if at >= self.kv.oldest_revision(), let at = self.kv.revision());
         // Reading at an old revision costs more than the first attempt did, so a retry may exceed the CPU budget. The
         // transaction is committed and must not be rejected, so fall back to the stored outcome.
         let replayed = self.kv.resolve_revision(Some(at)).and_then(|at| {
             // End offsets have no history, but the outcome says which compare failed.
             let offset_holds = |index, _: &Compare| outcome.failed_compare != Some(index);
-            execute(transaction, &mut KvReader::new(&self.kv, at, values), end, offset_holds, |_| Ok(()))
+            execute_txn(transaction, &mut KvReader::new(&self.kv, at, values), end, offset_holds, |_| Ok(()))
         });
         let response = replayed.unwrap_or_else(|_| transaction.duplicate_response(outcome, end));
         let topic_offsets = match response.offset {
-            Some(_) => self.producer(request.producer)?.topic_offsets(request.first, transaction.end()),
+            Some(_) => {
+                self.producer(request.producer)?.topic_offsets(request.first, transaction.end_sequence())
+            }
             None => Vec::new(),
         };
         Ok(EvaluationResult::AlreadyApplied(Response::Txn(TransactionResult {
@@ -83,21 +85,24 @@ impl StateMachine {
     ) -> Result<EvaluationResult, Rejection> {
         let mut reader = KvReader::new(&self.kv, self.kv.revision(), values);
         let offset_holds = |_, compare: &Compare| match compare {
-            Compare::End(is, expected) => is.holds(&self.end, expected),
+            Compare::End(is, expected) => is.evaluate(&self.end_offset, expected),
             Compare::TopicEnd(name, is, expected) => {
                 inject_bug!(TopicEndNotCompared, return true);
-                is.holds(&self.topics.offsets(name).end, expected)
+                is.evaluate(&self.topics.readable_offsets(name).end, expected)
             }
             _ => unreachable!("all other compares have keys"),
         };
-        let response =
-            execute(transaction, &mut reader, self.end, offset_holds, |ops| self.check_leases(ops))?;
-        reader.check_writes()?;
-        let mut effects =
-            vec![EntryEffect::Commit(LoggedOp { op: transaction.commit(reader, &response), assignment: () })];
-        let (_, batches) = transaction.branch(response.failed_compare.is_none());
+        let response = execute_txn(transaction, &mut reader, self.end_offset, offset_holds, |ops| {
+            self.check_leases(ops)
+        })?;
+        reader.check_write_limits()?;
+        let mut effects = vec![EntryEffect::Commit(LoggedOp {
+            op: transaction.build_commit(reader, &response),
+            assignment: (),
+        })];
+        let (_, batches) = transaction.selected_branch(response.failed_compare.is_none());
         let topic_offsets = self.next_topic_offsets(batches)?;
-        // `StateMachine::assign_position` completes these effects.
+        // `StateMachine::assign_batch_position` completes these effects.
         effects.extend(batches.iter().map(|batch| {
             let op = AppendOp::new(batch.clone(), transaction.request.first_unacked);
             EntryEffect::Append(LoggedOp { op, assignment: BatchPosition::default() })
@@ -109,8 +114,8 @@ impl StateMachine {
     /// the topics that they create.
     fn next_topic_offsets(&self, batches: &[Batch]) -> Result<Vec<Offset>, Rejection> {
         let (mut ends, mut offsets) = (BTreeMap::new(), Vec::new());
-        for (name, count) in batches.iter().filter_map(|batch| Some((batch.topic()?, batch.count()))) {
-            let end = ends.entry(name).or_insert_with(|| self.topics.offsets(name).end);
+        for (name, count) in batches.iter().filter_map(|batch| Some((batch.topic()?, batch.record_count()))) {
+            let end = ends.entry(name).or_insert_with(|| self.topics.readable_offsets(name).end);
             offsets.push(std::mem::replace(end, end.plus(count.into())));
         }
         self.check_topics_max(ends.keys().filter(|name| self.topics.get(name).is_none()).count())?;
@@ -139,7 +144,7 @@ impl StateMachine {
 
 /// Evaluates the compares, and executes the selected branch if `check` accepts its ops. `log_end` is the end offset
 /// before the transaction.
-fn execute(
+fn execute_txn(
     transaction: &Transaction,
     reader: &mut KvReader<'_>,
     log_end: Offset,
@@ -149,12 +154,12 @@ fn execute(
     let request = &transaction.request;
     let failed_compare = reader.first_failed_compare(&request.when, offset_holds)?;
     inject_bug!(CommitNotCompared if !request.then.batches.is_empty(), let failed_compare = None);
-    let (branch, batches) = transaction.branch(failed_compare.is_none());
+    let (branch, batches) = transaction.selected_branch(failed_compare.is_none());
     check(&branch.ops)?;
     Ok(TransactionResult {
         results: reader.execute_all(&branch.ops, failed_compare.as_ref())?,
         failed_compare,
-        revision: reader.revision_after(),
+        revision: reader.revision_after_ops(),
         offset: batches.first().map(|_| log_end),
         topic_offsets: Vec::new(),
         end: log_end.plus(record_count(batches).into()),

@@ -21,7 +21,7 @@ use self::prefix_compressed_block::{
 };
 use crate::cpu_cost;
 
-/// Maximum size of a block in bytes, unless it holds a single larger entry or has a long prefix: see [`capacity`]. With
+/// Maximum size of a block in bytes, unless it holds a single larger entry or has a long prefix: see [`block_capacity_bytes`]. With
 /// its `Arc` reference counts, a full block matches a size class of common allocators.
 const BLOCK_BYTES_MAX: usize = 2032;
 /// A block below this size in bytes is merged with a neighbour, if the merged block can still grow.
@@ -40,7 +40,7 @@ type BlockSeparator = SmallVec<[u8; 64]>;
 /// 2. A key is stored in the block with the last separator that is not above the key.
 /// 3. No block is empty.
 /// 4. `len` is the number of keys.
-/// 5. The entries of a new block with several keys do not exceed its [`capacity`].
+/// 5. The entries of a new block with several keys do not exceed its [`block_capacity_bytes`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PackedMap {
     blocks: OrdMap<BlockSeparator, Arc<[u8]>>,
@@ -55,26 +55,26 @@ impl PackedMap {
 
     /// Returns the bytes that are stored for a key, if the key exists.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&[u8]> {
-        cpu_cost::spend_bytes(key.len());
+        cpu_cost::charge_bytes(key.len());
         let (_, block) = self.blocks.get_prev(key)?;
         let block = KeyBlock::new(block);
-        block.find(key).ok().map(|at| block.entry(at).content)
+        block.binary_search(key).ok().map(|at| block.entry(at).content)
     }
 
     /// Inserts a key or replaces its content.
     pub(crate) fn insert(&mut self, key: &[u8], content: &[u8]) {
-        cpu_cost::spend_bytes(key.len());
+        cpu_cost::charge_bytes(key.len());
         let Some((separator, bytes)) = self.blocks.get_prev_mut(key) else {
             self.blocks.insert(BlockSeparator::new(), encode_block(&[KeyBlockEntry::new(key, content)]));
             self.len = 1;
             return;
         };
         let block = KeyBlock::new(bytes);
-        let at = block.find(key);
+        let at = block.binary_search(key);
         // A new version usually has the same length as the old one. Overwrite it in place, unless a clone shares the
         // block.
         if let Ok(at) = at
-            && let position = block.content(at)
+            && let position = block.content_range(at)
             && position.len() == content.len()
             && let Some(bytes) = Arc::get_mut(bytes)
         {
@@ -112,10 +112,10 @@ impl PackedMap {
 
     /// Removes a key. Returns whether the key existed.
     pub(crate) fn remove(&mut self, key: &[u8]) -> bool {
-        cpu_cost::spend_bytes(key.len());
+        cpu_cost::charge_bytes(key.len());
         let Some((separator, bytes)) = self.blocks.get_prev_mut(key) else { return false };
         let block = KeyBlock::new(bytes);
-        let Ok(at) = block.find(key) else { return false };
+        let Ok(at) = block.binary_search(key) else { return false };
         self.len -= 1;
         if block.len() > 1 && block.bytes() - block.prefix().len() >= BLOCK_BYTES_MIN {
             *bytes = block.without_entry(at);
@@ -124,7 +124,7 @@ impl PackedMap {
         let (separator, bytes) = (separator.clone(), Arc::clone(bytes));
         let mut entries: Vec<_> = KeyBlock::new(&bytes).entries().collect();
         entries.remove(at);
-        self.store(separator, &entries);
+        self.replace_block(separator, &entries);
         true
     }
 
@@ -144,21 +144,21 @@ impl PackedMap {
             match content {
                 Some(content) if count == 1 => self.insert(key, content),
                 None if count == 1 => _ = self.remove(key),
-                _ => self.change_block(&changes[..count]),
+                _ => self.apply_to_block(&changes[..count]),
             }
             changes = &changes[count..];
         }
     }
 
     /// Applies changes to keys that all belong to one block.
-    fn change_block<K: AsRef<[u8]>>(&mut self, changes: &[(K, Option<Vec<u8>>)]) {
+    fn apply_to_block<K: AsRef<[u8]>>(&mut self, changes: &[(K, Option<Vec<u8>>)]) {
         let (separator, bytes) = self.blocks.get_prev(changes[0].0.as_ref()).expect("the map has blocks");
         let (separator, bytes) = (separator.clone(), Arc::clone(bytes));
         let block = KeyBlock::new(&bytes);
         let mut entries = Vec::with_capacity(block.len() + changes.len());
         let mut at = 0;
         for (key, content) in changes {
-            let position = block.find(key.as_ref());
+            let position = block.binary_search(key.as_ref());
             let (Ok(until) | Err(until)) = position;
             entries.extend((at..until).map(|at| block.entry(at)));
             entries.extend(content.as_ref().map(|content| KeyBlockEntry::new(key.as_ref(), content)));
@@ -166,11 +166,11 @@ impl PackedMap {
         }
         entries.extend((at..block.len()).map(|at| block.entry(at)));
         self.len = self.len + entries.len() - block.len();
-        self.store(separator, &entries);
+        self.replace_block(separator, &entries);
     }
 
     /// Replaces a block with these entries. Merges them with a neighbour if they are few.
-    fn store(&mut self, separator: BlockSeparator, entries: &[KeyBlockEntry<'_>]) {
+    fn replace_block(&mut self, separator: BlockSeparator, entries: &[KeyBlockEntry<'_>]) {
         match entries_bytes(entries, common_prefix_len(entries)) {
             bytes @ ..BLOCK_BYTES_MIN => self.merge_small_block(separator, entries, bytes),
             _ => self.put_blocks(separator, entries),
@@ -182,7 +182,7 @@ impl PackedMap {
         // Any subset of the entries has at least this prefix, so it is no larger than measured here.
         let common = common_prefix_len(entries);
         let all = entries_bytes(entries, common);
-        let each = all.div_ceil(all.div_ceil(capacity(common)));
+        let each = all.div_ceil(all.div_ceil(block_capacity_bytes(common)));
         let (mut rest, mut separator) = (entries, separator);
         while !rest.is_empty() {
             let mut bytes = 0;
@@ -237,7 +237,7 @@ impl PackedMap {
         let blocks = self.blocks_in_range(from, until).map(|(_, block)| KeyBlock::new(block));
         let (mut count, mut last) = (0, None);
         for (number, block) in blocks.enumerate() {
-            cpu_cost::spend((number % BLOCKS_COUNTED_PER_UNIT == 0).into());
+            cpu_cost::charge_units((number % BLOCKS_COUNTED_PER_UNIT == 0).into());
             count += match last.replace(block) {
                 None => block.len() - block.index_range(from, None).0,
                 Some(_) => block.len(),
@@ -322,7 +322,7 @@ impl PackedMap {
             let (begin, end) = block.index_range(&from, until.as_deref());
             (begin..end)
                 .map(move |at| block.entry(at))
-                .inspect(|entry| cpu_cost::spend_bytes(entry.key_bytes()))
+                .inspect(|entry| cpu_cost::charge_bytes(entry.key_len()))
         })
     }
 
@@ -332,7 +332,7 @@ impl PackedMap {
     }
 
     /// Restores the map from the blocks with these lengths at the start of `blocks`. Returns `None` if it is too short.
-    pub(crate) fn take_blocks(blocks: &mut Bytes, lengths: Vec<usize>) -> Option<Self> {
+    pub(crate) fn from_checkpoint_blocks(blocks: &mut Bytes, lengths: Vec<usize>) -> Option<Self> {
         let mut packed = Self::default();
         let mut last = None;
         for length in lengths {
@@ -351,21 +351,21 @@ impl PackedMap {
 
 /// Returns the number of bytes available for entries in a block with a prefix of `common` bytes. A long prefix counts
 /// only in part, so that long keys share blocks too.
-fn capacity(common: usize) -> usize {
+fn block_capacity_bytes(common: usize) -> usize {
     BLOCK_BYTES_MAX - BLOCK_BYTES_MIN.min(HEADER_BYTES + common)
 }
 
 /// Returns whether these entries fit into one block with `spare` bytes left.
 fn fits_in_block(entries: &[KeyBlockEntry<'_>], spare: usize) -> bool {
     let common = common_prefix_len(entries);
-    entries_bytes(entries, common) + spare <= capacity(common)
+    entries_bytes(entries, common) + spare <= block_capacity_bytes(common)
 }
 
 /// Returns whether a block's entries are within its capacity. They are not if it has a single large entry, or if it is
 /// an oversized block from an earlier build's checkpoint.
 fn is_within_capacity(block: KeyBlock<'_>) -> bool {
     let common = block.prefix().len();
-    block.bytes() - HEADER_BYTES - common <= capacity(common)
+    block.bytes() - HEADER_BYTES - common <= block_capacity_bytes(common)
 }
 
 /// Returns the shortest separator that is above `lower` and not above `upper`.
@@ -384,7 +384,7 @@ mod tests {
 
     type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
-    fn all<'a>(entries: impl Iterator<Item = KeyBlockEntry<'a>>) -> Vec<(Vec<u8>, Vec<u8>)> {
+    fn collect_entries<'a>(entries: impl Iterator<Item = KeyBlockEntry<'a>>) -> Vec<(Vec<u8>, Vec<u8>)> {
         entries.map(|entry| (entry.key(), entry.content.to_vec())).collect()
     }
 
@@ -396,9 +396,13 @@ mod tests {
         prop_oneof![1 => few, 9 => many, 1 => long, 4 => alike]
     }
 
-    fn restored(map: &PackedMap) -> PackedMap {
+    fn checkpoint_round_trip(map: &PackedMap) -> PackedMap {
         let blocks: Vec<_> = map.blocks().collect();
-        PackedMap::take_blocks(&mut blocks.concat().into(), blocks.iter().map(Bytes::len).collect()).unwrap()
+        PackedMap::from_checkpoint_blocks(
+            &mut blocks.concat().into(),
+            blocks.iter().map(Bytes::len).collect(),
+        )
+        .unwrap()
     }
 
     proptest! {
@@ -420,7 +424,7 @@ mod tests {
                 }
                 prop_assert_eq!(packed.len(), model.len());
             }
-            let restored = restored(&packed);
+            let restored = checkpoint_round_trip(&packed);
             let mut batched = PackedMap::default();
             for half in [0, 1] {
                 let mut changes: Vec<(Vec<u8>, Option<Vec<u8>>)> = Vec::new();
@@ -436,8 +440,8 @@ mod tests {
                 let mut blocks = packed.blocks.values().map(|block| KeyBlock::new(block));
                 prop_assert!(blocks.all(|block| block.len() == 1 || is_within_capacity(block)));
                 for (from, until) in &bounds {
-                    let found = all(packed.range(from, until.as_deref()));
-                    let mut backwards = all(packed.range(from, until.as_deref()).rev());
+                    let found = collect_entries(packed.range(from, until.as_deref()));
+                    let mut backwards = collect_entries(packed.range(from, until.as_deref()).rev());
                     backwards.reverse();
                     let is_within = |key: &Vec<u8>| key >= from && until.as_ref().is_none_or(|until| key < until);
                     let expected: Vec<_> =
@@ -450,9 +454,9 @@ mod tests {
                     let mut rest = packed.clone();
                     let taken = rest.take_range(from, until.as_deref());
                     prop_assert_eq!((taken.len(), rest.len()), (expected.len(), model.len() - expected.len()));
-                    prop_assert_eq!(all(taken.range(&[], None)), expected);
+                    prop_assert_eq!(collect_entries(taken.range(&[], None)), expected);
                     let others: Vec<_> = model.iter().filter(|(key, _)| !is_within(key)).collect();
-                    prop_assert_eq!(all(rest.range(&[], None)).len(), others.len());
+                    prop_assert_eq!(collect_entries(rest.range(&[], None)).len(), others.len());
                     for (key, content) in others {
                         prop_assert_eq!(rest.get(key), Some(&content[..]));
                     }
@@ -482,7 +486,8 @@ mod tests {
         let keys: Vec<_> = (0..129).map(long_key).chain([b"y".to_vec()]).collect();
         let block = encode_block(&keys.iter().map(|key| KeyBlockEntry::new(key, &[])).collect::<Vec<_>>());
         assert!(block.len() + 500 > u16::MAX.into());
-        let mut packed = PackedMap::take_blocks(&mut block.to_vec().into(), vec![block.len()]).unwrap();
+        let mut packed =
+            PackedMap::from_checkpoint_blocks(&mut block.to_vec().into(), vec![block.len()]).unwrap();
         packed.insert(&long_key(200), &[]);
         assert_eq!(packed.range(&[], None).count(), 131);
         assert!(packed.blocks().all(|block| is_within_capacity(KeyBlock::new(&block))));

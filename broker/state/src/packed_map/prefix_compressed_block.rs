@@ -43,21 +43,21 @@ impl<'a> KeyBlockEntry<'a> {
         [self.prefix, self.suffix].concat()
     }
 
-    fn bytes(&self) -> impl DoubleEndedIterator<Item = &'a u8> {
+    fn iter_key_bytes(&self) -> impl DoubleEndedIterator<Item = &'a u8> {
         self.prefix.iter().chain(self.suffix)
     }
 
-    pub(crate) fn key_bytes(&self) -> usize {
+    pub(crate) fn key_len(&self) -> usize {
         self.prefix.len() + self.suffix.len()
     }
 
     /// Returns the size in bytes of the entry in a block whose prefix has this length.
     pub(super) fn encoded_bytes(&self, prefix: usize) -> usize {
-        let suffix = self.key_bytes() - prefix;
+        let suffix = self.key_len() - prefix;
         OVERHEAD_BYTES - usize::from(suffix < 0x80) + suffix + self.content.len()
     }
 
-    fn put_key_from(&self, at: usize, out: &mut Vec<u8>) {
+    fn write_key_suffix(&self, at: usize, out: &mut Vec<u8>) {
         let within = at.min(self.prefix.len());
         out.extend_from_slice(&self.prefix[within..]);
         out.extend_from_slice(&self.suffix[at - within..]);
@@ -71,7 +71,7 @@ impl<'a> KeyBlock<'a> {
 
     /// Returns the number of keys, which is at least 1.
     pub(super) fn len(self) -> usize {
-        self.u16(0)
+        self.u16_at(0)
     }
 
     /// Returns the size of the block in bytes.
@@ -79,20 +79,20 @@ impl<'a> KeyBlock<'a> {
         self.0.len()
     }
 
-    fn u16(self, at: usize) -> usize {
+    fn u16_at(self, at: usize) -> usize {
         usize::from(u16::from_le_bytes([self.0[at], self.0[at + 1]]))
     }
 
     pub(super) fn prefix(self) -> &'a [u8] {
-        &self.0[HEADER_BYTES..HEADER_BYTES + self.u16(2)]
+        &self.0[HEADER_BYTES..HEADER_BYTES + self.u16_at(2)]
     }
 
     pub(super) fn entry(self, at: usize) -> KeyBlockEntry<'a> {
         let prefix = self.prefix();
         let ends = HEADER_BYTES + prefix.len();
         let entries = ends + 2 * self.len();
-        let begin = if at == 0 { 0 } else { self.u16(ends + 2 * (at - 1)) };
-        let entry = &self.0[entries + begin..entries + self.u16(ends + 2 * at)];
+        let begin = if at == 0 { 0 } else { self.u16_at(ends + 2 * (at - 1)) };
+        let entry = &self.0[entries + begin..entries + self.u16_at(ends + 2 * at)];
         let (length, rest) = match entry[0] {
             short @ 0..0x80 => (usize::from(short), &entry[1..]),
             high => (usize::from(high & 0x7f) << 8 | usize::from(entry[1]), &entry[2..]),
@@ -102,9 +102,9 @@ impl<'a> KeyBlock<'a> {
     }
 
     /// Returns the byte range of an entry's content within the block.
-    pub(super) fn content(self, at: usize) -> Range<usize> {
-        let ends = HEADER_BYTES + self.u16(2);
-        let end = ends + 2 * self.len() + self.u16(ends + 2 * at);
+    pub(super) fn content_range(self, at: usize) -> Range<usize> {
+        let ends = HEADER_BYTES + self.u16_at(2);
+        let end = ends + 2 * self.len() + self.u16_at(ends + 2 * at);
         end - self.entry(at).content.len()..end
     }
 
@@ -114,7 +114,7 @@ impl<'a> KeyBlock<'a> {
     }
 
     /// Binary-searches for a key. Returns `Ok` with its index, or `Err` with its insertion point.
-    pub(super) fn find(self, key: &[u8]) -> Result<usize, usize> {
+    pub(super) fn binary_search(self, key: &[u8]) -> Result<usize, usize> {
         let prefix = self.prefix();
         let Some(suffix) = key.strip_prefix(prefix) else {
             return Err(if key < prefix { 0 } else { self.len() });
@@ -133,7 +133,7 @@ impl<'a> KeyBlock<'a> {
 
     /// Returns the start and end index of the keys from `from` up to, but not including, `until`.
     pub(super) fn index_range(self, from: &[u8], until: Option<&[u8]>) -> (usize, usize) {
-        let position = |key| self.find(key).unwrap_or_else(|position| position);
+        let position = |key| self.binary_search(key).unwrap_or_else(|position| position);
         let end = until.map_or(self.len(), position);
         (position(from).min(end), end)
     }
@@ -161,10 +161,10 @@ impl<'a> KeyBlock<'a> {
 
     /// Returns a copy of this block in which the entries in `replaced` are replaced by one encoded entry, or removed.
     fn splice(self, replaced: Range<usize>, entry: Option<&[u8]>) -> Arc<[u8]> {
-        cpu_cost::spend_bytes(self.bytes() / 4);
-        let ends = HEADER_BYTES + self.u16(2);
+        cpu_cost::charge_bytes(self.bytes() / 4);
+        let ends = HEADER_BYTES + self.u16_at(2);
         let entries = &self.0[ends + 2 * self.len()..];
-        let end = |count: usize| count.checked_sub(1).map_or(0, |last| self.u16(ends + 2 * last));
+        let end = |count: usize| count.checked_sub(1).map_or(0, |last| self.u16_at(ends + 2 * last));
         let (begin, rest, new) = (end(replaced.start), end(replaced.end), entry.unwrap_or_default());
         let count = self.len() + usize::from(entry.is_some()) - replaced.len();
         let mut out = Vec::with_capacity(self.bytes() + 2 + new.len());
@@ -198,7 +198,9 @@ pub(super) fn common_prefix_len(entries: &[KeyBlockEntry<'_>]) -> usize {
     match entries {
         // A single key gets no prefix, because later keys may not share it.
         [] | [_] => 0,
-        [first, .., last] => first.bytes().zip(last.bytes()).take_while(|(a, b)| a == b).count(),
+        [first, .., last] => {
+            first.iter_key_bytes().zip(last.iter_key_bytes()).take_while(|(a, b)| a == b).count()
+        }
     }
 }
 
@@ -206,17 +208,17 @@ pub(super) fn common_prefix_len(entries: &[KeyBlockEntry<'_>]) -> usize {
 pub(super) fn encode_block(entries: &[KeyBlockEntry<'_>]) -> Arc<[u8]> {
     let (first, common) = (&entries[0], common_prefix_len(entries));
     let bytes = HEADER_BYTES + common + entries_bytes(entries, common);
-    cpu_cost::spend((entries.len() / 8 + bytes / cpu_cost::BYTES_PER_UNIT) as u64);
+    cpu_cost::charge_units((entries.len() / 8 + bytes / cpu_cost::BYTES_PER_UNIT) as u64);
     let mut out = Vec::with_capacity(bytes);
     out.extend_from_slice(&u16_of(entries.len()).to_le_bytes());
     out.extend_from_slice(&u16_of(common).to_le_bytes());
-    out.extend(first.bytes().take(common));
+    out.extend(first.iter_key_bytes().take(common));
     let ends = out.len();
     let begin = ends + 2 * entries.len();
     out.resize(begin, 0);
     for (at, entry) in entries.iter().enumerate() {
-        let length = entry.key_bytes() - common;
-        put_entry(&mut out, length, |out| entry.put_key_from(common, out), entry.content);
+        let length = entry.key_len() - common;
+        put_entry(&mut out, length, |out| entry.write_key_suffix(common, out), entry.content);
         let end = u16_of(out.len() - begin).to_le_bytes();
         out[ends + 2 * at..][..2].copy_from_slice(&end);
     }
@@ -245,17 +247,17 @@ mod tests {
         let block = KeyBlock::new(&bytes);
         assert_eq!(block.prefix(), b"pods/");
         for (at, key) in keys.iter().enumerate() {
-            assert_eq!(block.find(key), Ok(at));
+            assert_eq!(block.binary_search(key), Ok(at));
             assert_eq!((block.entry(at).key(), block.entry(at).content), (key.to_vec(), &b"content"[..]));
         }
         let positions = [(&b"pods"[..], 0), (b"pods/aa", 1), (b"pods/d", 4), (b"q", 4), (b"a", 0)];
         for (key, position) in positions {
-            assert_eq!(block.find(key), Err(position), "{key:?}");
+            assert_eq!(block.binary_search(key), Err(position), "{key:?}");
         }
         assert_eq!(block.with_entry(Err(4), &long, b""), None, "the key has a different prefix");
         entries.push(KeyBlockEntry::new(&long, b""));
         let bytes = encode_block(&entries);
-        assert_eq!(KeyBlock::new(&bytes).find(&long), Ok(4));
+        assert_eq!(KeyBlock::new(&bytes).binary_search(&long), Ok(4));
         assert_eq!(KeyBlock::new(&bytes).entry(4).key(), long);
     }
 

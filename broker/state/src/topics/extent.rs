@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{append::batch_chain::BatchChain, state_hash::StateHash};
 
-/// Consecutive batches of a topic. Its first records may be trimmed: see [`Topic::first`](super::topic::Topic::first).
+/// Consecutive batches of a topic. Its first records may be trimmed: see [`Topic::first_offset`](super::topic::Topic::first_offset).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// The topic offset of the first record.
-    pub start: Offset,
+    pub start_offset: Offset,
     /// The topic offset after the last record.
-    pub end: Offset,
+    pub end_offset: Offset,
     /// A lower bound for the log offset of the first record that is not trimmed.
     pub first_log_offset: Offset,
     /// The log offset after the last record.
@@ -20,19 +20,19 @@ pub struct Extent {
     /// A lower bound for the entries that hold the records that are not trimmed. The log is retained from there.
     pub first_index: Index,
     /// The log time of the first batch, in milliseconds.
-    pub first_time_ms: u64,
+    pub first_log_time_ms: u64,
     /// The log time of the last batch, in milliseconds.
-    pub last_time_ms: u64,
+    pub last_log_time_ms: u64,
     /// When the last batch was written, in milliseconds since the Unix epoch.
-    pub last_written_ms: u64,
+    pub last_written_at_ms: u64,
     pub(crate) chain: BatchChain,
 }
 
 impl Extent {
     /// Returns the location of the last batch. After a relocation, all batches up to then share one location.
     #[must_use]
-    pub fn last(&self) -> BatchLocation {
-        self.chain.last
+    pub fn last_batch_location(&self) -> BatchLocation {
+        self.chain.last_location
     }
 
     /// Returns the stored size of the batches in bytes.
@@ -43,18 +43,18 @@ impl Extent {
 
     pub(super) fn state_hash(&self) -> StateHash {
         let [index, part, size] = self.chain.hash_input();
-        let offsets = [self.start, self.end, self.first_log_offset, self.end_log_offset];
+        let offsets = [self.start_offset, self.end_offset, self.first_log_offset, self.end_log_offset];
         let [start, end, first_log, end_log] = offsets.map(|offset| offset.0);
-        let Self { first_index, first_time_ms, last_time_ms, last_written_ms, .. } = *self;
-        StateHash::of([
+        let Self { first_index, first_log_time_ms, last_log_time_ms, last_written_at_ms, .. } = *self;
+        StateHash::of_numbers([
             start,
             end,
             first_log,
             end_log,
             first_index,
-            first_time_ms,
-            last_time_ms,
-            last_written_ms,
+            first_log_time_ms,
+            last_log_time_ms,
+            last_written_at_ms,
             index,
             part,
             size,

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use imbl::{OrdMap, OrdSet};
-use sequor_protocol::{Offset, TopicId, TopicRetention, encoding::put};
+use sequor_protocol::{Offset, TopicId, TopicRetention, encoding::encode_into};
 
 use super::topic::{EncodedTopic, Topic, TrimDeadline};
 use crate::{cpu_cost, state_hash::StateHash};
@@ -27,7 +27,7 @@ pub struct TopicTable {
 }
 
 fn hash_of(name_hash: StateHash, topic: &Topic) -> StateHash {
-    StateHash::of([name_hash.0, topic.state_hash().0])
+    StateHash::of_numbers([name_hash.0, topic.state_hash().0])
 }
 
 impl TopicTable {
@@ -38,8 +38,8 @@ impl TopicTable {
     }
 
     /// Returns the readable offsets of a topic. A topic that does not exist counts as empty.
-    pub(crate) fn offsets(&self, name: &str) -> Range<Offset> {
-        self.get(name).map(|topic| topic.first()..topic.end()).unwrap_or_default()
+    pub(crate) fn readable_offsets(&self, name: &str) -> Range<Offset> {
+        self.get(name).map(|topic| topic.first_offset()..topic.end_offset()).unwrap_or_default()
     }
 
     /// Iterates over the topics in name order, starting at the name `from`.
@@ -103,7 +103,7 @@ impl TopicTable {
     }
 
     fn insert(&mut self, name: Arc<str>, topic: Topic) {
-        cpu_cost::spend(8);
+        cpu_cost::charge_units(8);
         self.topics_hash += hash_of(StateHash::of_bytes(name.as_bytes()), &topic);
         self.by_deadline.extend(topic.trim_deadline().map(|deadline| (deadline, Arc::clone(&name))));
         self.by_name.insert(name, Arc::new(topic));
@@ -120,7 +120,7 @@ impl TopicTable {
     /// Applies `change` to a topic, if it exists.
     pub(crate) fn update(&mut self, name: &str, change: impl FnOnce(&mut Topic)) {
         let Some((name, topic)) = self.by_name.get_key_value_mut(name) else { return };
-        cpu_cost::spend(4);
+        cpu_cost::charge_units(4);
         let (topic, name_hash) = (Arc::make_mut(topic), StateHash::of_bytes(name.as_bytes()));
         let deadline = topic.trim_deadline();
         self.topics_hash -= hash_of(name_hash, topic);
@@ -135,7 +135,7 @@ impl TopicTable {
     }
 
     pub(crate) fn state_hash(&self) -> StateHash {
-        StateHash::of([self.newest_id.0, self.topics_hash.0])
+        StateHash::of_numbers([self.newest_id.0, self.topics_hash.0])
     }
 
     /// Encodes the table: the newest id, and then each name with its topic. One topic is copied at a time.
@@ -143,7 +143,7 @@ impl TopicTable {
         let mut topics = BytesMut::new();
         self.by_name
             .iter()
-            .for_each(|(name, topic)| put(&(&**name, EncodedTopic::from(&**topic)), &mut topics));
+            .for_each(|(name, topic)| encode_into(&(&**name, EncodedTopic::from(&**topic)), &mut topics));
         (self.newest_id, topics.freeze())
     }
 

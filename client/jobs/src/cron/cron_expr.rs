@@ -336,7 +336,7 @@ mod tests {
         let mut due = Vec::new();
         for _ in 0..count {
             at = calendar.next(at).unwrap();
-            let instant = Timestamp::from_millisecond(at).unwrap().to_zoned(calendar.zone.clone());
+            let instant = Timestamp::from_millisecond(at).unwrap().to_zoned_datetime(calendar.zone.clone());
             due.push(instant.strftime("%m-%d %H:%M %z").to_string());
         }
         due

@@ -63,7 +63,7 @@ impl ScheduleClient {
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
     pub async fn has_scheduler(&self) -> Result<bool, KvError> {
-        Ok(!self.client.holders(&NAMESPACE.lock_name("")).await?.is_empty())
+        Ok(!self.client.locks().holders(&NAMESPACE.lock_name("")).await?.is_empty())
     }
 
     /// Runs one scheduler tick. For each fire time that has passed, creates a pending run or records why it is skipped.

@@ -93,7 +93,7 @@ pub async fn runs(client: &Client, job: Option<&str>) -> Result<Vec<JobRunSummar
     let cancelled: BTreeSet<_> =
         read(CANCELLATION).await?.page.items.into_iter().map(|item| item.key).collect();
     let lock_prefix = job.map_or(NAMESPACE.lock_name(""), |job| lock_name(job, ""));
-    let holders: BTreeMap<_, _> = client.held_locks(&lock_prefix).await?.into_iter().collect();
+    let holders: BTreeMap<_, _> = client.locks().held(&lock_prefix).await?.into_iter().collect();
 
     let mut runs = Vec::new();
     for item in &items {

@@ -82,9 +82,9 @@ impl JobRunHandle {
     /// [`KvError::Decode`] if a stored value cannot be decoded.
     pub async fn steps(&self) -> Result<Vec<TaskSummary>, KvError> {
         // The lock is read twice, so that a worker that arrives or leaves during this call does not count as lost.
-        let mut holders = self.client.holders(&self.lock_name()).await?;
+        let mut holders = self.client.locks().holders(&self.lock_name()).await?;
         let mut items = self.read_step_keys(TASKS.record).await?;
-        holders.extend(self.client.holders(&self.lock_name()).await?);
+        holders.extend(self.client.locks().holders(&self.lock_name()).await?);
 
         items.sort_unstable_by_key(|item| item.created);
         let has_worker =
@@ -134,7 +134,7 @@ impl JobRunHandle {
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
     pub async fn worker(&self) -> Result<Option<String>, KvError> {
-        let holders = self.client.holders(&self.lock_name()).await?;
+        let holders = self.client.locks().holders(&self.lock_name()).await?;
         Ok(holders.first().map(|holder| String::from_utf8_lossy(&holder.value).into_owned()))
     }
 

@@ -234,7 +234,7 @@ impl RunOnceBuilder {
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
     pub async fn current_worker(&self) -> Result<Option<String>, KvError> {
-        let holders = self.client.holders(&self.lock_name()).await?;
+        let holders = self.client.locks().holders(&self.lock_name()).await?;
         Ok(holders.first().map(|holder| String::from_utf8_lossy(&holder.value).into_owned()))
     }
 

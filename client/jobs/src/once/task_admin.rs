@@ -75,7 +75,7 @@ impl RunOnceBuilder {
 
         let task = self.store().read().await?;
         let record = task.record.as_ref().ok_or_else(not_found)?;
-        let holders = self.client.holders(&self.lock_name()).await?;
+        let holders = self.client.locks().holders(&self.lock_name()).await?;
         let has_worker = holders.iter().any(|holder| holder.token.is_some_and(|it| it.0 == record.token));
         if record.state == StoredState::Running && has_worker {
             return Err(TaskUpdateError::Running(self.options.name.clone()));
@@ -115,7 +115,7 @@ async fn summaries(client: &Client, kind: KeyKind, prefix: &str) -> Result<Vec<T
     if items.is_empty() {
         return Ok(Vec::new());
     }
-    let holders = client.held_locks(&NAMESPACE.lock_name(prefix)).await?;
+    let holders = client.locks().held(&NAMESPACE.lock_name(prefix)).await?;
     let tokens: BTreeSet<_> = holders.iter().filter_map(|(_, holder)| Some(holder.token?.0)).collect();
     // A task that has ended between the two reads has no lock either, but its worker is not lost.
     let open = kv.all(RangeQuery::new(OPEN_TASK.names_with_prefix(prefix)).keys_only()).await?.page.items;

@@ -286,7 +286,7 @@ impl TaskAttempt {
             if lock.validity().remaining().is_zero() {
                 return Err(LockError::Lost.into());
             }
-            lock.keep_write();
+            lock.clear_undo_ops();
             self.plan = Some(VecDeque::new());
             self.started = Some((None, Instant::now()));
             return Ok(true);

@@ -17,16 +17,16 @@ use crate::KeyRange;
 /// Returns `\0NAMESPACE\0`, if the key starts with it.
 #[must_use]
 pub fn namespace_prefix(key: &[u8]) -> Option<&[u8]> {
-    key.starts_with(b"\0").then(|| through_next_zero(key, 1))?
+    key.starts_with(b"\0").then(|| prefix_through_next_zero(key, 1))?
 }
 
 /// Returns `\0NAMESPACE\0KIND\0`, if the key starts with it.
 #[must_use]
 pub fn kind_prefix(key: &[u8]) -> Option<&[u8]> {
-    through_next_zero(key, namespace_prefix(key)?.len())
+    prefix_through_next_zero(key, namespace_prefix(key)?.len())
 }
 
-fn through_next_zero(key: &[u8], start: usize) -> Option<&[u8]> {
+fn prefix_through_next_zero(key: &[u8], start: usize) -> Option<&[u8]> {
     let length = key[start..].iter().position(|byte| *byte == 0)?;
     Some(&key[..=start + length])
 }
@@ -39,17 +39,17 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 
 /// Returns a reserved key with an empty kind. Returns any other key unchanged.
 #[must_use]
-pub fn key(key: &[u8]) -> Cow<'_, [u8]> {
+pub fn key_without_kind(key: &[u8]) -> Cow<'_, [u8]> {
     match namespace_prefix(key).zip(kind_prefix(key)) {
         Some((namespace, kind)) => [namespace, b"\0", &key[kind.len()..]].concat().into(),
         None => key.into(),
     }
 }
 
-/// Returns a range that contains [`key`] of each of `keys`, or `None` unless all of them are in one namespace.
+/// Returns a range that contains [`key_without_kind`] of each of `keys`, or `None` unless all of them are in one namespace.
 #[must_use]
-pub fn range(keys: &KeyRange) -> Option<KeyRange> {
-    let convert = |bound: &[u8]| Bytes::from(key(bound).into_owned());
+pub fn range_without_kind(keys: &KeyRange) -> Option<KeyRange> {
+    let convert = |bound: &[u8]| Bytes::from(key_without_kind(bound).into_owned());
     let (from, until) = match keys {
         KeyRange::One(one) => return kind_prefix(one).map(|_| KeyRange::One(convert(one))),
         KeyRange::Between { from, until } => (from, until.as_ref()?),
@@ -85,8 +85,8 @@ mod tests {
             keys.sort();
             let [from, inner, until] = keys;
             let keys = KeyRange::between(from, until);
-            if let Some(converted) = range(&keys).filter(|_| keys.contains(&inner) && kind_prefix(&inner).is_some()) {
-                prop_assert!(converted.contains(&key(&inner)));
+            if let Some(converted) = range_without_kind(&keys).filter(|_| keys.contains(&inner) && kind_prefix(&inner).is_some()) {
+                prop_assert!(converted.contains(&key_without_kind(&inner)));
             }
         }
     }

@@ -33,7 +33,7 @@ pub enum AclPermission {
 impl AclPermission {
     /// Returns whether this permission implies `other`.
     #[must_use]
-    pub fn covers(&self, other: &Self) -> bool {
+    pub fn implies(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Everything, _) | (Self::ReadLog, Self::Topics(TopicAccess::Read, _)) => true,
             (Self::Topics(access, names), Self::Topics(wanted, others)) => {
@@ -94,7 +94,7 @@ impl NamePattern {
     }
 
     /// Returns the keys of any kind that the matching objects have in a namespace.
-    pub(super) fn keys_in(&self, namespace: &str) -> KeyRange {
+    pub(super) fn keys_in_namespace(&self, namespace: &str) -> KeyRange {
         KeyRange::prefix(match self.0.strip_suffix('*') {
             Some(prefix) => format!("\0{namespace}\0\0{prefix}"),
             None => format!("\0{namespace}\0\0{}\0", self.0),

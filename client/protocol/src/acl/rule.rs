@@ -75,27 +75,28 @@ pub struct ParseAclRuleError(String);
 impl AclRule {
     /// Returns the rule that allows using these objects of a namespace.
     #[must_use]
-    pub fn using(namespace: Namespace, names: &str) -> Self {
+    pub fn for_objects(namespace: Namespace, names: &str) -> Self {
         Self::Use { namespace: namespace.as_str().to_owned(), names: names.into() }
     }
 
     /// Returns the permissions that this rule grants.
     #[must_use]
+    #[doc(hidden)]
     pub fn permissions(&self) -> Vec<AclPermission> {
         match self {
             Self::Admin => vec![AclPermission::Everything],
-            Self::ReadState => vec![AclPermission::ReadState, readable(KeyRange::prefix("\0"))],
+            Self::ReadState => vec![AclPermission::ReadState, read_permission(KeyRange::prefix("\0"))],
             Self::Compact => vec![AclPermission::Compact],
             Self::ReadLog => vec![AclPermission::ReadLog],
             Self::AppendLog => vec![AclPermission::AppendLog],
             Self::Append(names) => vec![AclPermission::Producers(names.clone())],
-            Self::Read(prefix) => vec![readable(KeyRange::prefix(prefix.clone()))],
-            Self::Write(prefix) => vec![writable(KeyRange::prefix(prefix.clone()))],
+            Self::Read(prefix) => vec![read_permission(KeyRange::prefix(prefix.clone()))],
+            Self::Write(prefix) => vec![write_permission(KeyRange::prefix(prefix.clone()))],
             // A client that may impersonate others may also read their ACLs.
             Self::Impersonate(names) => {
                 vec![
                     AclPermission::Impersonate(names.clone()),
-                    readable(names.keys_in(Namespace::ACL.as_str())),
+                    read_permission(names.keys_in_namespace(Namespace::ACL.as_str())),
                 ]
             }
             Self::Topic(access, names) => vec![AclPermission::Topics(*access, names.clone())],
@@ -104,7 +105,7 @@ impl AclRule {
                 [group_permissions(names), vec![AclPermission::ReadLog]].concat()
             }
             Self::Use { namespace, names } if is_one_of(namespace, &[Namespace::LOCK, Namespace::IDS]) => {
-                vec![writable(names.keys_in(namespace))]
+                vec![write_permission(names.keys_in_namespace(namespace))]
             }
             Self::Use { namespace, names } => object_permissions(namespace, names),
             Self::Limit(..) => Vec::new(),
@@ -113,6 +114,7 @@ impl AclRule {
 
     /// Returns the narrowest rule that grants this permission.
     #[must_use]
+    #[doc(hidden)]
     pub fn for_permission(permission: &AclPermission) -> Self {
         match permission {
             AclPermission::Everything => Self::Admin,
@@ -121,7 +123,7 @@ impl AclRule {
             AclPermission::ReadLog => Self::ReadLog,
             AclPermission::AppendLog => Self::AppendLog,
             AclPermission::Producers(names) => match names.0.strip_prefix(GROUP_PRODUCER_PREFIX) {
-                Some(group) => Self::using(Namespace::GROUP, group),
+                Some(group) => Self::for_objects(Namespace::GROUP, group),
                 None => Self::Append(names.clone()),
             },
             AclPermission::Topics(access, names) => Self::Topic(*access, names.clone()),
@@ -160,9 +162,9 @@ impl AclRule {
     /// Returns the key ranges of the client's other quotas on the same resource, which this quota replaces. Empty if
     /// this rule is not a quota.
     #[must_use]
-    pub fn replaced_keys(&self, client: &str) -> Vec<KeyRange> {
+    pub fn replaced_quota_keys(&self, client: &str) -> Vec<KeyRange> {
         let Self::Limit(quota, _) = self else { return Vec::new() };
-        let key = self.key(client);
+        let key = self.storage_key(client);
         let before = kinds::ACL_RULE.subkey(client, format!("limit {}:", quota.keyword()));
         let after = kinds::ACL_RULE.subkey(client, format!("limit {};", quota.keyword()));
         vec![KeyRange::between(before, key.clone()), KeyRange::between([&key[..], b"\0"].concat(), after)]
@@ -170,7 +172,7 @@ impl AclRule {
 
     /// Returns the key that stores this rule for a client.
     #[must_use]
-    pub fn key(&self, client: &str) -> Bytes {
+    pub fn storage_key(&self, client: &str) -> Bytes {
         kinds::ACL_RULE.subkey(client, self.to_string())
     }
 
@@ -182,11 +184,11 @@ impl AclRule {
     }
 }
 
-fn readable(keys: KeyRange) -> AclPermission {
+fn read_permission(keys: KeyRange) -> AclPermission {
     AclPermission::Keys { keys, write: false }
 }
 
-fn writable(keys: KeyRange) -> AclPermission {
+fn write_permission(keys: KeyRange) -> AclPermission {
     AclPermission::Keys { keys, write: true }
 }
 
@@ -195,8 +197,10 @@ fn object_permissions(namespace: &str, names: &NamePattern) -> Vec<AclPermission
     let mut permissions = Vec::new();
     for names in names.with_descendants() {
         let qualified = NamePattern(format!("@{namespace}/{}", names.0));
-        permissions.push(writable(names.keys_in(namespace)));
-        permissions.extend(SHARED_NAMESPACES.map(|shared| writable(qualified.keys_in(shared.as_str()))));
+        permissions.push(write_permission(names.keys_in_namespace(namespace)));
+        permissions.extend(
+            SHARED_NAMESPACES.map(|shared| write_permission(qualified.keys_in_namespace(shared.as_str()))),
+        );
     }
     permissions
 }
@@ -308,7 +312,7 @@ mod tests {
         for text in RULES {
             let rule: AclRule = text.parse().unwrap();
             assert_eq!(rule.to_string(), text);
-            assert_eq!(AclRule::from_key(&rule.key("billing")), Some(("billing", rule)));
+            assert_eq!(AclRule::from_key(&rule.storage_key("billing")), Some(("billing", rule)));
         }
         for text in [
             "",
@@ -336,8 +340,8 @@ mod tests {
     }
 
     fn may_write(rule: &str, keys: KeyRange) -> bool {
-        let wanted = writable(any_kind::range(&keys).unwrap_or(keys));
-        rule.parse::<AclRule>().unwrap().permissions().iter().any(|granted| granted.covers(&wanted))
+        let wanted = write_permission(any_kind::range_without_kind(&keys).unwrap_or(keys));
+        rule.parse::<AclRule>().unwrap().permissions().iter().any(|granted| granted.implies(&wanted))
     }
 
     #[test]
@@ -380,7 +384,7 @@ mod tests {
     #[test]
     fn producer_pattern_matches_a_prefix_only_with_a_wildcard() {
         let covers = |names: &str, name: &str| {
-            AclPermission::Producers(names.into()).covers(&AclPermission::Producers(name.into()))
+            AclPermission::Producers(names.into()).implies(&AclPermission::Producers(name.into()))
         };
         assert!(covers("a", "a") && covers("a/*", "a/b") && covers("*", "a") && covers("a/*", "a/b*"));
         assert!(!covers("a", "ab") && !covers("a/*", "a") && !covers("a/b*", "a/*") && !covers("a", "a*"));
@@ -390,16 +394,16 @@ mod tests {
     fn narrowest_rule_is_suggested_for_a_missing_permission() {
         let invoice = BILLING.kind("invoice");
         for (permission, rule) in [
-            (writable(KeyRange::one("invoices/7")), "write keys:invoices/7"),
-            (readable(KeyRange::all()), "read keys:"),
-            (readable(invoice.range("eu")), "example.billing eu"),
-            (readable(invoice.names_with_prefix("eu/")), "example.billing eu/*"),
-            (writable(invoice.all()), "example.billing *"),
-            (readable(BILLING.all()), "read state"),
-            (writable(kinds::LOCK_ENTRY.range("@group/billing")), "group billing"),
+            (write_permission(KeyRange::one("invoices/7")), "write keys:invoices/7"),
+            (read_permission(KeyRange::all()), "read keys:"),
+            (read_permission(invoice.range("eu")), "example.billing eu"),
+            (read_permission(invoice.names_with_prefix("eu/")), "example.billing eu/*"),
+            (write_permission(invoice.all()), "example.billing *"),
+            (read_permission(BILLING.all()), "read state"),
+            (write_permission(kinds::LOCK_ENTRY.range("@group/billing")), "group billing"),
             (AclPermission::Producers("consumer/billing".into()), "group billing"),
-            (writable(kinds::ACL_RULE.range("shop")), "admin"),
-            (readable(kinds::AUDIT_ENTRY.all()), "read state"),
+            (write_permission(kinds::ACL_RULE.range("shop")), "admin"),
+            (read_permission(kinds::AUDIT_ENTRY.all()), "read state"),
         ] {
             assert_eq!(AclRule::for_permission(&permission).to_string(), rule);
         }

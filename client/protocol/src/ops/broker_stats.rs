@@ -49,13 +49,13 @@ impl LatencySummary {
 #[non_exhaustive]
 pub struct BrokerRates {
     /// Write requests per second.
-    pub writes: f64,
+    pub writes_per_s: f64,
     /// Other requests per second.
-    pub reads: f64,
+    pub reads_per_s: f64,
     /// Records per second that the broker appended as the leader.
-    pub records: f64,
+    pub records_per_s: f64,
     /// The mean fsync latency. `None` if there was no fsync.
-    pub sync: Option<Duration>,
+    pub mean_fsync_latency: Option<Duration>,
     /// The mean commit latency. `None` if the broker committed nothing as the leader.
-    pub commit: Option<Duration>,
+    pub mean_commit_latency: Option<Duration>,
 }

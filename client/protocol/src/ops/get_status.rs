@@ -44,11 +44,11 @@ impl GetStatusResponse {
         let ms = now.uptime_ms.checked_sub(then.uptime_ms).filter(|ms| *ms > 0)?;
         let rate = |now: u64, then: u64| Some(now.checked_sub(then)? as f64 * 1000.0 / ms as f64);
         Some(BrokerRates {
-            writes: rate(now.writes, then.writes)?,
-            reads: rate(now.reads, then.reads)?,
-            records: rate(self.status.counters.records, earlier.status.counters.records)?,
-            sync: now.syncs.mean_since(then.syncs),
-            commit: now.commits.mean_since(then.commits),
+            writes_per_s: rate(now.writes, then.writes)?,
+            reads_per_s: rate(now.reads, then.reads)?,
+            records_per_s: rate(self.status.counters.records, earlier.status.counters.records)?,
+            mean_fsync_latency: now.syncs.mean_since(then.syncs),
+            mean_commit_latency: now.commits.mean_since(then.commits),
         })
     }
 }

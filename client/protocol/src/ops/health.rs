@@ -158,13 +158,13 @@ pub enum LogPinHolder {
 }
 
 impl LogPinHolder {
-    /// The results of [`LogPinHolder::label`].
+    /// The results of [`LogPinHolder::metric_label`].
     pub const LABELS: [&str; 7] =
         ["records", "key_history", "values", "topics", "checkpoints", "snapshot", "backup"];
 
     /// Returns the name of this kind of holder in metrics.
     #[must_use]
-    pub fn label(self) -> &'static str {
+    pub fn metric_label(self) -> &'static str {
         match self {
             Self::Records => "records",
             Self::KeyHistory => "key_history",

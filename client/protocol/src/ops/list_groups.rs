@@ -65,7 +65,7 @@ pub struct GroupLag {
 impl GroupLag {
     /// Returns whether unprocessed records may have been trimmed. If it returns false, none were.
     #[must_use]
-    pub fn may_have_missed(&self) -> bool {
+    pub fn may_have_missed_records(&self) -> bool {
         self.records > 0 && self.first_unprocessed < self.first
     }
 }

@@ -25,7 +25,7 @@ pub struct ListLeasesRequest {
 impl ListLeasesRequest {
     /// Requests one session, with its keys starting at `keys_from`.
     #[must_use]
-    pub fn one(session: ProducerId, keys_from: Bytes) -> Self {
+    pub fn for_session(session: ProducerId, keys_from: Bytes) -> Self {
         Self { from: session, limit: 1, keys_from, keys: u32::MAX }
     }
 }
@@ -45,7 +45,7 @@ impl ListLeasesResponse {
     /// # Errors
     ///
     /// Returns [`Rejection::NoSuchLease`] if the page does not start with `session`.
-    pub fn only(self, session: ProducerId) -> Result<LeaseInfo, Rejection> {
+    pub fn into_lease_info(self, session: ProducerId) -> Result<LeaseInfo, Rejection> {
         let first = self.leases.into_iter().next().filter(|first| first.session == session);
         first.ok_or(Rejection::NoSuchLease { lease: session.into() })
     }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{ProducerInfo, Rpc};
-use crate::{Rejection, StreamKind, limits::check_name};
+use crate::{Rejection, StreamKind, limits::check_producer_name};
 
 /// Requests a page of the producer table. To look up one name, request a page of one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ impl Rpc for ListProducersRequest {
     }
 
     fn check(&self) -> Result<(), Rejection> {
-        if self.from.is_empty() { Ok(()) } else { check_name(&self.from) }
+        if self.from.is_empty() { Ok(()) } else { check_producer_name(&self.from) }
     }
 }
 

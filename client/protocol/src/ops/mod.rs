@@ -79,7 +79,7 @@ pub use watch::{KeyChange, WatchBatch, WatchQuery, WatchResponse};
 
 use super::{
     LeaderChanged, Member, Rejection, StreamKind, TopicInfo,
-    encoding::{decode_exact, decode_prefix, put},
+    encoding::{decode_exact, decode_prefix, encode_into},
 };
 
 /// A request that a client can send to a broker.
@@ -161,12 +161,14 @@ macro_rules! ops {
         }
 
         $(
+            #[doc(hidden)]
             impl From<$request> for Request {
                 fn from(op: $request) -> Self {
                     Self::$op(op)
                 }
             }
 
+            #[doc(hidden)]
             impl RpcDescriptor for $request {
                 const OPCODE: u16 = $opcode;
                 type Response = $response;
@@ -230,7 +232,7 @@ macro_rules! ops {
 
             pub(super) fn encode(&self, body: &mut BytesMut) {
                 match self {
-                    $(Self::$op(op) => put(op, body),)+
+                    $(Self::$op(op) => encode_into(op, body),)+
                 }
             }
 
@@ -259,13 +261,13 @@ macro_rules! ops {
 
             pub(super) fn encode(&self, body: &mut BytesMut) {
                 match self {
-                    $(Self::$op(response) => put(response, body),)+
-                    Self::Accepted(appended) => put(appended, body),
-                    Self::Delivery(delivery) => put(delivery, body),
-                    Self::Changes(changes) => put(changes, body),
-                    Self::LeaderChanged(leader) => put(leader, body),
-                    Self::MembersChanged(members) => put(members, body),
-                    Self::FollowerUnreachable(follower) => put(follower, body),
+                    $(Self::$op(response) => encode_into(response, body),)+
+                    Self::Accepted(appended) => encode_into(appended, body),
+                    Self::Delivery(delivery) => encode_into(delivery, body),
+                    Self::Changes(changes) => encode_into(changes, body),
+                    Self::LeaderChanged(leader) => encode_into(leader, body),
+                    Self::MembersChanged(members) => encode_into(members, body),
+                    Self::FollowerUnreachable(follower) => encode_into(follower, body),
                     Self::Rejected(rejection) => rejection.encode(body),
                 }
             }

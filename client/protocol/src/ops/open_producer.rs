@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::Rpc;
 use crate::{
     Epoch, Instance, Offset, ProducerId, Rejection, Sequence, StreamKind, byte_array_serde,
-    limits::check_name,
+    limits::check_producer_name,
 };
 
 /// Opens a named producer with a new epoch, which fences the previous writer (as in Kafka's KIP-98).
@@ -27,7 +27,7 @@ impl Rpc for OpenProducerRequest {
     }
 
     fn check(&self) -> Result<(), Rejection> {
-        check_name(&self.name)
+        check_producer_name(&self.name)
     }
 }
 

@@ -60,7 +60,7 @@ impl SessionPurpose {
 
     /// Returns the maximum number of live sessions of this purpose.
     #[must_use]
-    pub fn limit(self) -> usize {
+    pub fn sessions_max(self) -> usize {
         match self {
             Self::Writer => WRITERS_MAX,
             Self::Lock => LOCKS_MAX,

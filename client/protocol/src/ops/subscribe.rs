@@ -10,7 +10,7 @@ use crate::{
     InvalidRequestPart, Offset, ProducerId, Rejection, StoredBatch, StreamKind, TopicId,
     batch::Batch,
     check_topic_name,
-    limits::{KEY_BYTES_MAX, check_limit, check_name},
+    limits::{KEY_BYTES_MAX, check_limit, check_producer_name},
 };
 
 /// Subscribes to the log from an offset. It must be the first frame of its own stream.
@@ -61,11 +61,11 @@ impl HashPartition {
     /// record without a key uses its offset instead of the CRC-32.
     #[must_use]
     pub fn contains(&self, key: Option<&[u8]>, offset: Offset) -> bool {
-        Self::number_of(key, offset, self.of) == self.number
+        Self::number_for_record(key, offset, self.of) == self.number
     }
 
     /// Returns the partition number of a record, given `of` partitions.
-    pub(crate) fn number_of(key: Option<&[u8]>, offset: Offset, of: NonZeroU32) -> u32 {
+    pub(crate) fn number_for_record(key: Option<&[u8]>, offset: Offset, of: NonZeroU32) -> u32 {
         if of == NonZeroU32::MIN {
             return 0;
         }
@@ -115,7 +115,7 @@ impl RecordFilter {
 
     /// Returns the producer name if the filter selects exactly one named producer.
     #[must_use]
-    pub fn one_producer(&self) -> Option<&str> {
+    pub fn single_producer_name(&self) -> Option<&str> {
         self.producer.as_deref().filter(|name| !name.starts_with('#') && !name.ends_with('*'))
     }
 
@@ -131,6 +131,7 @@ impl RecordFilter {
     /// Returns whether a batch that starts at offset `first` may contain a matching record. Returns true for an
     /// unreadable batch.
     #[must_use]
+    #[doc(hidden)]
     pub fn may_match(&self, producer: &str, batch: &Batch, first: Offset) -> bool {
         if !self.matches_producer(producer) {
             return false;
@@ -139,7 +140,7 @@ impl RecordFilter {
             return true;
         }
         let is_match = |index: u32, key: Option<&[u8]>| self.matches_key(key, first.plus(index.into()));
-        batch.decompressed().and_then(|batch| batch.has_key(is_match)).unwrap_or(true)
+        batch.decompressed().and_then(|batch| batch.any_key_matches(is_match)).unwrap_or(true)
     }
 }
 
@@ -153,7 +154,7 @@ impl Rpc for SubscribeRequest {
     fn check(&self) -> Result<(), Rejection> {
         let RecordFilter { producer, keys, partition: _, topic } = &self.filter;
         topic.as_deref().map_or(Ok(()), check_topic_name)?;
-        producer.as_deref().map_or(Ok(()), check_name)?;
+        producer.as_deref().map_or(Ok(()), check_producer_name)?;
         check_limit(InvalidRequestPart::Key, keys.as_ref().map_or(0, Bytes::len), KEY_BYTES_MAX)
     }
 }

@@ -218,7 +218,7 @@ pub enum CompareOp {
 
 impl CompareOp {
     /// Applies the operator to the stored value `stored` and the operand `given`.
-    pub fn holds<T: Ord + ?Sized>(self, stored: &T, given: &T) -> bool {
+    pub fn evaluate<T: Ord + ?Sized>(self, stored: &T, given: &T) -> bool {
         match self {
             Self::Equal => stored == given,
             Self::NotEqual => stored != given,

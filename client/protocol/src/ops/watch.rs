@@ -81,6 +81,7 @@ pub struct KeyChange {
     pub previous: Option<KeyValue>,
 }
 
+#[doc(hidden)]
 impl Rpc for WatchQuery {
     const STREAM: StreamKind = StreamKind::Subscription;
 

@@ -34,8 +34,8 @@ impl BrokerRouter {
         now: MonotonicInstant,
         out: &mut impl Extend<IoAction>,
     ) -> bool {
-        if self.confirmed && self.follower.is_none() && !self.keeps_standbys(now) {
-            self.standby_from = Some(now);
+        if self.is_target_confirmed && self.follower.is_none() && !self.keeps_standby_connections(now) {
+            self.keep_standbys_from = Some(now);
             self.follower_wait_until =
                 now.after(CONNECT_WAIT + self.round_trip(self.target) * HEDGE_ROUND_TRIPS);
             self.connect_standbys(now, out);
@@ -46,11 +46,14 @@ impl BrokerRouter {
     /// Returns the preferred follower that is connected, or whose connection is worth waiting for. Different clients
     /// prefer different followers.
     fn next_follower(&self, now: MonotonicInstant) -> Option<BrokerId> {
-        let followers =
-            self.brokers.iter().filter(|(id, broker)| self.confirmed && self.is_follower(now, **id, broker));
+        let followers = self
+            .brokers
+            .iter()
+            .filter(|(id, broker)| self.is_target_confirmed && self.is_follower(now, **id, broker));
         let count = followers.clone().count();
         let round_trip_max = self.round_trip(self.target) + EXTRA_ROUND_TRIP_MAX;
-        let mut by_preference = followers.cycle().skip(self.spread_seed.checked_rem(count)?).take(count);
+        let mut by_preference =
+            followers.cycle().skip(self.read_balancing_seed.checked_rem(count)?).take(count);
         let found = by_preference.find(|(id, broker)| match broker.link {
             LinkState::Up => self.round_trip(**id) <= round_trip_max,
             LinkState::Connecting { .. } => now < self.follower_wait_until,
@@ -61,8 +64,8 @@ impl BrokerRouter {
 
     /// Returns whether a broker is presumably a working follower.
     fn is_follower(&self, now: MonotonicInstant, id: BrokerId, broker: &BrokerState) -> bool {
-        let is_leader = self.confirmed && id == self.target;
-        !is_leader && broker.is_member && !broker.unresponsive && now >= broker.avoided_until
+        let is_leader = self.is_target_confirmed && id == self.target;
+        !is_leader && broker.is_member && !broker.is_unresponsive && now >= broker.avoided_until
     }
 
     /// Keeps subscriptions away from a follower for a while.

@@ -120,18 +120,18 @@ struct BrokerState {
     /// The address that the cluster advertises, if it differs from the configured one.
     advertised_address: Option<String>,
     /// Whether a handshake at `address` has ever succeeded.
-    address_works: bool,
+    is_address_verified: bool,
     /// Whether the broker and its address come from the client's configuration.
-    configured: bool,
+    is_from_config: bool,
     /// Whether the broker is in the latest known membership.
     is_member: bool,
     /// Number of failed or broken connections since the broker's last successful response.
-    failures: u32,
+    connection_failures: u32,
     /// Number of failed connection attempts since the last successful one.
     failed_connects: u32,
     link: LinkState,
     /// Whether the client switched away from the broker without a response, and has received nothing from it since.
-    unresponsive: bool,
+    is_unresponsive: bool,
     /// The shortest round trip of the latest connection, from its handshake and its responses.
     round_trip: Option<Duration>,
     /// The broker gets no subscriptions as a follower before this time.
@@ -140,20 +140,20 @@ struct BrokerState {
 
 impl BrokerState {
     /// Creates the state of a broker that has not been dialled yet.
-    fn new(address: &str, configured: bool) -> Self {
+    fn new(address: &str, is_from_config: bool) -> Self {
         let link = LinkState::Down { retry_at: MonotonicInstant(0) };
         let (address, advertised_address) = (address.to_owned(), None);
-        let (address_works, is_member, unresponsive) = (false, true, false);
+        let (is_address_verified, is_member, is_unresponsive) = (false, true, false);
         Self {
             address,
             advertised_address,
-            address_works,
-            configured,
+            is_address_verified,
+            is_from_config,
             is_member,
-            failures: 0,
+            connection_failures: 0,
             failed_connects: 0,
             link,
-            unresponsive,
+            is_unresponsive,
             round_trip: None,
             avoided_until: MonotonicInstant(0),
         }
@@ -161,8 +161,10 @@ impl BrokerState {
 
     /// Returns the address to dial. If the configured address has never worked, it alternates with the advertised one.
     fn next_address(&self) -> &str {
-        let other =
-            self.advertised_address.as_ref().filter(|_| !self.address_works && self.failed_connects % 2 == 1);
+        let other = self
+            .advertised_address
+            .as_ref()
+            .filter(|_| !self.is_address_verified && self.failed_connects % 2 == 1);
         other.unwrap_or(&self.address)
     }
 
@@ -201,23 +203,23 @@ pub(super) struct BrokerRouter {
     brokers: BTreeMap<BrokerId, BrokerState>,
     target: BrokerId,
     generation: u64,
-    confirmed: bool,
-    suspect: Option<(BrokerId, MonotonicInstant)>,
+    is_target_confirmed: bool,
+    suspect_broker: Option<(BrokerId, MonotonicInstant)>,
     /// Number of switches since the last success or leader notification.
     failed_switches: u32,
     /// Number of those switches that a timeout caused.
-    timeouts: u32,
+    timeout_switches: u32,
     /// The highest term of a leader notification.
-    term: u64,
+    highest_leader_term: u64,
     /// The time from which standby connections are kept. `None` before the first success.
-    standby_from: Option<MonotonicInstant>,
+    keep_standbys_from: Option<MonotonicInstant>,
     /// The moving average of the response latency.
     average_latency: Duration,
     backoff_until: MonotonicInstant,
     backoff: ExponentialBackoff,
     connect_timeout: Duration,
     /// A random number that spreads the reads of different clients over the brokers.
-    spread_seed: usize,
+    read_balancing_seed: usize,
     /// The follower that serves the subscriptions: see `followers.rs`.
     follower: Option<BrokerId>,
     /// Until this time, a subscription may wait for the connection to a follower.
@@ -241,17 +243,17 @@ impl BrokerRouter {
             brokers,
             target,
             generation: 1,
-            confirmed: false,
-            suspect: None,
+            is_target_confirmed: false,
+            suspect_broker: None,
             failed_switches: 0,
-            timeouts: 0,
-            term: 0,
-            standby_from: None,
+            timeout_switches: 0,
+            highest_leader_term: 0,
+            keep_standbys_from: None,
             average_latency: Duration::ZERO,
             backoff_until: MonotonicInstant(0),
             backoff,
             connect_timeout,
-            spread_seed: rng.random::<u16>().into(),
+            read_balancing_seed: rng.random::<u16>().into(),
             follower: None,
             follower_wait_until: MonotonicInstant(0),
             rng,
@@ -266,7 +268,7 @@ impl BrokerRouter {
         self.ensure_connected(now, self.target, out).then_some(Route {
             broker: self.target,
             generation: self.generation,
-            is_confirmed: self.confirmed,
+            is_confirmed: self.is_target_confirmed,
         })
     }
 
@@ -282,7 +284,7 @@ impl BrokerRouter {
         if let LinkState::Down { retry_at: not_before } = broker.link
             && not_before <= now
         {
-            let times = if self.standby_from.is_none() { COLD_START_TIMEOUT_FACTOR } else { 1 };
+            let times = if self.keep_standbys_from.is_none() { COLD_START_TIMEOUT_FACTOR } else { 1 };
             let timeout = (self.connect_timeout * times).max(round_trip * CONNECT_TIMEOUT_ROUND_TRIPS);
             let hedge_at = now.after(HEDGE_DELAY.max(round_trip * HEDGE_ROUND_TRIPS));
             broker.link = LinkState::Connecting { started_at: now, hedge_at, deadline: now.after(timeout) };
@@ -293,11 +295,11 @@ impl BrokerRouter {
 
     /// Requests standby connections to the other brokers, once the client has been active for a while.
     pub(super) fn connect_standbys(&mut self, now: MonotonicInstant, out: &mut impl Extend<IoAction>) {
-        if self.confirmed && self.standby_from.is_none() {
-            self.standby_from =
+        if self.is_target_confirmed && self.keep_standbys_from.is_none() {
+            self.keep_standbys_from =
                 Some(now.after(STANDBY_DELAY.max(self.average_latency * TIMEOUT_LATENCY_FACTOR)));
         }
-        if self.keeps_standbys(now) {
+        if self.keeps_standby_connections(now) {
             let due = |broker: &BrokerState| broker.standby_retry_at().is_none_or(|from| from <= now);
             let due: Vec<_> =
                 self.brokers.iter().filter(|(_, broker)| due(broker)).map(|(id, _)| *id).collect();
@@ -307,12 +309,12 @@ impl BrokerRouter {
         }
     }
 
-    fn keeps_standbys(&self, now: MonotonicInstant) -> bool {
-        self.standby_from.is_some_and(|from| from <= now)
+    fn keeps_standby_connections(&self, now: MonotonicInstant) -> bool {
+        self.keep_standbys_from.is_some_and(|from| from <= now)
     }
 
     /// Whether this broker is known.
-    pub(super) fn knows(&self, id: BrokerId) -> bool {
+    pub(super) fn is_known_broker(&self, id: BrokerId) -> bool {
         self.brokers.contains_key(&id)
     }
 
@@ -331,8 +333,8 @@ impl BrokerRouter {
     ) -> Option<BrokerId> {
         let connected = self.brokers.iter().filter(|(_, broker)| broker.link == LinkState::Up);
         let (mut followers, leading): (Vec<_>, Vec<_>) =
-            connected.map(|(id, _)| *id).partition(|id| !self.confirmed || *id != self.target);
-        if let Some(first) = self.spread_seed.checked_rem(followers.len()) {
+            connected.map(|(id, _)| *id).partition(|id| !self.is_target_confirmed || *id != self.target);
+        if let Some(first) = self.read_balancing_seed.checked_rem(followers.len()) {
             followers.rotate_left(first);
         }
         followers.extend(leading);
@@ -357,10 +359,10 @@ impl BrokerRouter {
     ) -> bool {
         let Some(broker) = self.brokers.get_mut(&id) else { return false };
         let LinkState::Connecting { started_at: since, .. } = broker.link else { return false };
-        broker.address_works |= broker.next_address() == broker.address;
+        broker.is_address_verified |= broker.next_address() == broker.address;
         (broker.link, broker.failed_connects) = (LinkState::Up, 0);
         broker.round_trip = Some(since.until(now) / CONNECT_ROUND_TRIPS);
-        if self.standby_from.is_none() && since.until(now) > HEDGE_DELAY {
+        if self.keep_standbys_from.is_none() && since.until(now) > HEDGE_DELAY {
             self.average_latency = since.until(now) / TIMEOUT_LATENCY_FACTOR;
         }
         self.update_members(members);
@@ -370,13 +372,13 @@ impl BrokerRouter {
                 Some(leader) => self.switch_to(now, leader),
                 None => {
                     self.generation += 1;
-                    self.confirmed = leader == Some(id);
+                    self.is_target_confirmed = leader == Some(id);
                 }
             }
         } else if leader == Some(id) && self.leader().is_none() {
             self.reset_backoff();
             self.switch_to(now, id);
-            self.confirmed = true;
+            self.is_target_confirmed = true;
         }
         true
     }
@@ -386,47 +388,47 @@ impl BrokerRouter {
     }
 
     fn is_usable_leader_hint(&self, now: MonotonicInstant, leader: BrokerId) -> bool {
-        leader != self.target && self.knows(leader) && !self.is_suspect(now, leader)
+        leader != self.target && self.is_known_broker(leader) && !self.is_suspect(now, leader)
     }
 
     fn is_suspect(&self, now: MonotonicInstant, id: BrokerId) -> bool {
-        self.suspect.is_some_and(|(suspect, until)| suspect == id && now < until)
+        self.suspect_broker.is_some_and(|(suspect, until)| suspect == id && now < until)
     }
 
     /// Records that a message arrived from the broker.
     pub(super) fn mark_alive(&mut self, id: BrokerId) {
-        self.suspect.take_if(|(suspect, _)| *suspect == id);
+        self.suspect_broker.take_if(|(suspect, _)| *suspect == id);
         if let Some(broker) = self.brokers.get_mut(&id) {
-            broker.unresponsive = false;
+            broker.is_unresponsive = false;
         }
     }
 
     /// Returns the confirmed leader, if it is connected.
     pub(super) fn leader(&self) -> Option<BrokerId> {
-        (self.confirmed && self.is_up(self.target)).then_some(self.target)
+        (self.is_target_confirmed && self.is_up(self.target)).then_some(self.target)
     }
 
     /// Returns whether the target is confirmed as the leader.
-    pub(super) fn is_confirmed(&self) -> bool {
-        self.confirmed
+    pub(super) fn has_confirmed_leader(&self) -> bool {
+        self.is_target_confirmed
     }
 
     /// Confirms the target, because a request of generation `generation` got a response that only a leader sends.
-    pub(super) fn confirm(&mut self, generation: u64) {
-        self.confirmed |= generation == self.generation;
+    pub(super) fn confirm_target(&mut self, generation: u64) {
+        self.is_target_confirmed |= generation == self.generation;
     }
 
     /// Handles a probe's response in which a broker declares itself the leader of `term`, and makes that broker the
     /// confirmed target. Returns false, and does nothing, if the client knows a later term or another leader.
     pub(super) fn confirm_leader(&mut self, now: MonotonicInstant, id: BrokerId, term: u64) -> bool {
-        if term < self.term || self.leader().is_some_and(|leader| leader != id) {
+        if term < self.highest_leader_term || self.leader().is_some_and(|leader| leader != id) {
             return false;
         }
         if id != self.target {
             self.failed_switches = 0;
             self.switch_to(now, id);
         }
-        (self.confirmed, self.backoff_until) = (true, now);
+        (self.is_target_confirmed, self.backoff_until) = (true, now);
         true
     }
 
@@ -438,7 +440,7 @@ impl BrokerRouter {
         }
         for Member { id, address } in members {
             let broker = self.brokers.entry(*id).or_insert_with(|| BrokerState::new(address, false));
-            match broker.configured {
+            match broker.is_from_config {
                 true => broker.advertised_address = (*address != broker.address).then(|| address.clone()),
                 false => broker.address.clone_from(address),
             }
@@ -447,7 +449,7 @@ impl BrokerRouter {
         self.brokers.retain(|id, broker| {
             broker.is_member = members.iter().any(|member| member.id == *id);
             let gone = matches!(broker.link, LinkState::Down { .. }) && *id != target;
-            broker.configured || !gone || broker.is_member
+            broker.is_from_config || !gone || broker.is_member
         });
     }
 
@@ -459,15 +461,15 @@ impl BrokerRouter {
             // During cold start, a slow failure suggests an overloaded broker, so back off for longer. If nothing
             // listens, the attempt fails immediately and the normal backoff applies.
             LinkState::Connecting { started_at: since, .. }
-                if self.standby_from.is_none() && since.until(now) > HEDGE_DELAY =>
+                if self.keep_standbys_from.is_none() && since.until(now) > HEDGE_DELAY =>
             {
                 ExponentialBackoff { min: self.backoff.max, max: COLD_START_BACKOFF_MAX }
                     .delay(broker.failed_connects, &mut self.rng)
             }
-            LinkState::Up => self.backoff.reconnect_delay(broker.failures, &mut self.rng),
-            LinkState::Connecting { .. } => self.backoff.delay(broker.failures, &mut self.rng),
+            LinkState::Up => self.backoff.reconnect_delay(broker.connection_failures, &mut self.rng),
+            LinkState::Connecting { .. } => self.backoff.delay(broker.connection_failures, &mut self.rng),
         };
-        broker.failures = broker.failures.saturating_add(1);
+        broker.connection_failures = broker.connection_failures.saturating_add(1);
         broker.failed_connects =
             broker.failed_connects.saturating_add(u32::from(broker.link != LinkState::Up));
         broker.link = LinkState::Down { retry_at: now.after(pause) };
@@ -478,7 +480,7 @@ impl BrokerRouter {
     }
 
     /// Switches away from a target that is slow to connect.
-    pub(super) fn hedge_connect(&mut self, now: MonotonicInstant) {
+    pub(super) fn switch_if_slow_to_connect(&mut self, now: MonotonicInstant) {
         let slow = |broker: &BrokerState| match broker.link {
             LinkState::Connecting { hedge_at, .. } => hedge_at <= now,
             LinkState::Down { .. } | LinkState::Up => false,
@@ -490,9 +492,9 @@ impl BrokerRouter {
     }
 
     /// Returns the brokers whose connection attempts have timed out, and marks them as disconnected. Also calls
-    /// [`Self::hedge_connect`].
+    /// [`Self::switch_if_slow_to_connect`].
     pub(super) fn expire_connects(&mut self, now: MonotonicInstant) -> Vec<BrokerId> {
-        self.hedge_connect(now);
+        self.switch_if_slow_to_connect(now);
         let overdue = |broker: &BrokerState| matches!(broker.link, LinkState::Connecting { deadline: until, .. } if until <= now);
         let late: Vec<_> =
             self.brokers.iter().filter(|(_, broker)| overdue(broker)).map(|(id, _)| *id).collect();
@@ -504,10 +506,10 @@ impl BrokerRouter {
     pub(super) fn record_success(&mut self, id: BrokerId) {
         if id == self.target {
             self.reset_backoff();
-            self.confirmed = true;
+            self.is_target_confirmed = true;
         }
         if let Some(broker) = self.brokers.get_mut(&id) {
-            broker.failures = 0;
+            broker.connection_failures = 0;
         }
     }
 
@@ -523,7 +525,7 @@ impl BrokerRouter {
     }
 
     fn reset_backoff(&mut self) {
-        (self.failed_switches, self.timeouts) = (0, 0);
+        (self.failed_switches, self.timeout_switches) = (0, 0);
     }
 
     /// Handles a notification from broker `reporter` that there is a new leader. The leader is dialled immediately,
@@ -537,20 +539,22 @@ impl BrokerRouter {
         LeaderChanged { term, leader }: LeaderChanged,
     ) -> bool {
         self.brokers.entry(reporter).and_modify(|broker| broker.avoided_until = now);
-        let Some(broker) = self.brokers.get_mut(&leader).filter(|_| term > self.term) else { return false };
-        let is_stale = broker.link == LinkState::Up && broker.unresponsive;
+        let Some(broker) = self.brokers.get_mut(&leader).filter(|_| term > self.highest_leader_term) else {
+            return false;
+        };
+        let is_stale = broker.link == LinkState::Up && broker.is_unresponsive;
         if broker.link != LinkState::Up || is_stale {
             broker.link = LinkState::Down { retry_at: now };
         }
-        self.term = term;
+        self.highest_leader_term = term;
         self.mark_alive(leader);
         self.reset_backoff();
         if leader != self.target && reporter != self.target {
             self.mark_target_unresponsive();
         }
-        if leader != self.target || !self.confirmed || is_stale {
+        if leader != self.target || !self.is_target_confirmed || is_stale {
             self.switch_to(now, leader);
-            self.confirmed = true;
+            self.is_target_confirmed = true;
         }
         is_stale
     }
@@ -558,8 +562,8 @@ impl BrokerRouter {
     /// Handles the response timeout of the target of generation `generation`.
     pub(super) fn on_timeout(&mut self, now: MonotonicInstant, generation: u64) {
         if generation == self.generation {
-            self.timeouts = self.timeouts.saturating_add(1);
-            self.suspect = Some((self.target, now.after(SUSPECT_DURATION)));
+            self.timeout_switches = self.timeout_switches.saturating_add(1);
+            self.suspect_broker = Some((self.target, now.after(SUSPECT_DURATION)));
             self.mark_target_unresponsive();
             self.redirect(now, generation, None);
         }
@@ -568,7 +572,7 @@ impl BrokerRouter {
     /// Marks the target as unresponsive, because the client is switching away without having had a response from it.
     fn mark_target_unresponsive(&mut self) {
         if let Some(left) = self.brokers.get_mut(&self.target) {
-            left.unresponsive = true;
+            left.is_unresponsive = true;
         }
     }
 
@@ -602,7 +606,7 @@ impl BrokerRouter {
     /// grows with the round-trip time, the average latency and each consecutive timeout.
     pub(super) fn response_timeout(&self, id: BrokerId, min: Duration) -> Duration {
         let latency = self.average_latency.max(self.round_trip(id));
-        min.max(latency * TIMEOUT_LATENCY_FACTOR).saturating_mul(1 << self.timeouts.min(3))
+        min.max(latency * TIMEOUT_LATENCY_FACTOR).saturating_mul(1 << self.timeout_switches.min(3))
     }
 
     /// Returns the next broker in round-robin order, preferring one that is connected or may be dialled now.
@@ -622,7 +626,7 @@ impl BrokerRouter {
     fn switch_to(&mut self, now: MonotonicInstant, target: BrokerId) {
         self.target = target;
         self.generation += 1;
-        self.confirmed = false;
+        self.is_target_confirmed = false;
         self.backoff_until = match self.failed_switches.checked_sub(SWITCHES_WITHOUT_BACKOFF) {
             Some(retry) => now.after(self.backoff.delay(retry, &mut self.rng)),
             None => now,
@@ -643,7 +647,7 @@ impl BrokerRouter {
     /// Returns the time of the router's next timer. `wanted` are the brokers, besides the target, that calls are
     /// waiting for.
     pub(super) fn next_wake(&self, now: MonotonicInstant, wanted: &[BrokerId]) -> MonotonicInstant {
-        let keeps_standbys = self.keeps_standbys(now);
+        let keeps_standbys = self.keeps_standby_connections(now);
         let later = |at: MonotonicInstant| if at > now { at } else { MonotonicInstant::NEVER };
         let link = |(id, broker): (&BrokerId, &BrokerState)| match broker.link {
             LinkState::Connecting { hedge_at, deadline, .. } if *id == self.target && hedge_at > now => {
@@ -662,7 +666,7 @@ impl BrokerRouter {
         let own = [
             self.backoff_until,
             self.follower_wait_until,
-            self.standby_from.unwrap_or(MonotonicInstant::NEVER),
+            self.keep_standbys_from.unwrap_or(MonotonicInstant::NEVER),
         ]
         .map(later);
         links.chain(own).min().unwrap_or(MonotonicInstant::NEVER)

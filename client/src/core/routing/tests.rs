@@ -4,7 +4,7 @@ use rand::SeedableRng;
 
 use super::*;
 
-fn routing() -> BrokerRouter {
+fn new_router() -> BrokerRouter {
     let member = |id| Member { id: BrokerId(id), address: format!("broker-{id}:1") };
     let backoff = ExponentialBackoff { min: Duration::from_millis(10), max: Duration::from_millis(500) };
     let rng = ChaCha8Rng::seed_from_u64(7);
@@ -32,7 +32,7 @@ fn run_until_routed(
 
 #[test]
 fn routing_follows_the_leader_hint_in_a_hello() {
-    let mut routing = routing();
+    let mut routing = new_router();
     assert_eq!(
         run_until_routed(&mut routing, &mut MonotonicInstant(0), Some(BrokerId(3))).broker,
         BrokerId(3)
@@ -41,7 +41,7 @@ fn routing_follows_the_leader_hint_in_a_hello() {
 
 #[test]
 fn configured_addresses_are_kept_and_new_members_are_discovered() {
-    let mut routing = routing();
+    let mut routing = new_router();
     let mut out = Vec::new();
     assert_eq!(routing.route(MonotonicInstant(0), &mut out), None);
     let Some(IoAction::Connect { broker, .. }) = out.pop() else { panic!("expected a connect") };
@@ -53,7 +53,7 @@ fn configured_addresses_are_kept_and_new_members_are_discovered() {
 
 #[test]
 fn advertised_address_is_tried_when_the_configured_one_fails() {
-    let mut routing = routing();
+    let mut routing = new_router();
     let mut out = Vec::new();
     assert_eq!(routing.route(MonotonicInstant(0), &mut out), None);
     let Some(IoAction::Connect { broker, .. }) = out.pop() else { panic!("expected a connect") };
@@ -70,7 +70,7 @@ fn advertised_address_is_tried_when_the_configured_one_fails() {
 
 #[test]
 fn removed_member_is_not_dialled() {
-    let (mut routing, mut now) = (routing(), MonotonicInstant(0));
+    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
     let target = run_until_routed(&mut routing, &mut now, None).broker;
     routing.record_success(target);
     let staying = Member { id: target, address: "10.0.0.1:7400".into() };
@@ -89,7 +89,7 @@ fn removed_member_is_not_dialled() {
 
 #[test]
 fn only_the_first_redirect_of_a_generation_counts() {
-    let (mut routing, mut now) = (routing(), MonotonicInstant(0));
+    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
     let route = run_until_routed(&mut routing, &mut now, None);
     let leader = BrokerId(route.broker.0 % 3 + 1);
     routing.redirect(now, route.generation, Some(leader));
@@ -101,7 +101,7 @@ fn only_the_first_redirect_of_a_generation_counts() {
 
 #[test]
 fn routing_backs_off_while_there_is_no_leader() {
-    let (mut routing, mut now) = (routing(), MonotonicInstant(0));
+    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
     let mut switches = 0;
     while now < MonotonicInstant(10_000_000) {
         let route = run_until_routed(&mut routing, &mut now, None);
@@ -113,7 +113,7 @@ fn routing_backs_off_while_there_is_no_leader() {
 
 #[test]
 fn routing_backs_off_when_every_connection_fails() {
-    let (mut routing, mut now) = (routing(), MonotonicInstant(0));
+    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
     let mut tries = 0;
     while now < MonotonicInstant(10_000_000) {
         let mut out = Vec::new();
@@ -132,7 +132,7 @@ fn routing_backs_off_when_every_connection_fails() {
 
 #[test]
 fn leader_hint_for_a_suspect_broker_is_ignored() {
-    let (mut routing, mut now) = (routing(), MonotonicInstant(0));
+    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
     let unresponsive = run_until_routed(&mut routing, &mut now, None);
     routing.on_timeout(now, unresponsive.generation);
     for _ in 0..5 {
@@ -148,7 +148,7 @@ fn leader_hint_for_a_suspect_broker_is_ignored() {
 
 #[test]
 fn slow_connect_is_hedged_with_another_broker() {
-    let (mut routing, mut now) = (routing(), MonotonicInstant(0));
+    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
     let mut out = Vec::new();
     assert_eq!(routing.route(now, &mut out), None);
     let Some(IoAction::Connect { broker: dead, .. }) = out.pop() else { panic!("expected a connect") };
@@ -160,7 +160,7 @@ fn slow_connect_is_hedged_with_another_broker() {
 
 #[test]
 fn response_timeout_grows_with_latency() {
-    let mut routing = routing();
+    let mut routing = new_router();
     let min = Duration::from_millis(300);
     (0..50).for_each(|_| routing.record_latency(BrokerId(1), Duration::from_millis(2)));
     assert_eq!(routing.response_timeout(BrokerId(1), min), min);
@@ -170,7 +170,7 @@ fn response_timeout_grows_with_latency() {
 
 #[test]
 fn timeouts_grow_with_the_round_trip_of_the_handshake() {
-    let (mut routing, mut out) = (routing(), Vec::new());
+    let (mut routing, mut out) = (new_router(), Vec::new());
     let round_trip = Duration::from_millis(400);
     assert_eq!(routing.route(MonotonicInstant(0), &mut out), None);
     let Some(IoAction::Connect { broker: follower, .. }) = out.pop() else { panic!("expected a connect") };
@@ -186,7 +186,7 @@ fn timeouts_grow_with_the_round_trip_of_the_handshake() {
 
 #[test]
 fn leader_notification_with_a_higher_term_resets_the_backoff() {
-    let (mut routing, mut now) = (routing(), MonotonicInstant(0));
+    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
     for _ in 0..10 {
         let route = run_until_routed(&mut routing, &mut now, None);
         routing.on_timeout(now, route.generation);
@@ -216,7 +216,7 @@ fn leader_notification_with_a_higher_term_resets_the_backoff() {
 
 #[test]
 fn active_client_opens_standby_connections_to_all_brokers() {
-    let (mut routing, mut now) = (routing(), MonotonicInstant(0));
+    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
     let route = run_until_routed(&mut routing, &mut now, None);
     let mut out = Vec::new();
     routing.connect_standbys(now, &mut out);
@@ -231,7 +231,7 @@ fn active_client_opens_standby_connections_to_all_brokers() {
 
 #[test]
 fn new_leader_is_redialled_if_its_connect_is_pending() {
-    let (mut routing, mut now) = (routing(), MonotonicInstant(0));
+    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
     let route = run_until_routed(&mut routing, &mut now, None);
     routing.record_success(route.broker);
     let mut out = Vec::new();
@@ -249,7 +249,7 @@ fn new_leader_is_redialled_if_its_connect_is_pending() {
 
 #[test]
 fn unresponsive_former_leader_is_redialled_when_reelected() {
-    let (mut routing, mut now) = (routing(), MonotonicInstant(0));
+    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
     let first = run_until_routed(&mut routing, &mut now, None).broker;
     routing.record_success(first);
     let second = BrokerId(first.0 % 3 + 1);
@@ -296,7 +296,7 @@ fn unresponsive_former_leader_is_redialled_when_reelected() {
 
 #[test]
 fn restarted_broker_is_reconnected_quickly() {
-    let (mut routing, mut now) = (routing(), MonotonicInstant(0));
+    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
     let route = run_until_routed(&mut routing, &mut now, None);
     routing.record_success(route.broker);
     for restart in 1..=10_u64 {
@@ -327,7 +327,7 @@ fn restarted_broker_is_reconnected_quickly() {
 
 #[test]
 fn standby_connection_to_a_dead_broker_is_retried_rarely() {
-    let (mut routing, mut now) = (routing(), MonotonicInstant(0));
+    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
     let route = run_until_routed(&mut routing, &mut now, None);
     routing.record_success(route.broker);
     let mut tries = 0;
@@ -346,7 +346,7 @@ fn standby_connection_to_a_dead_broker_is_retried_rarely() {
 
 #[test]
 fn success_resets_the_switch_backoff() {
-    let (mut routing, mut now) = (routing(), MonotonicInstant(0));
+    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
     for _ in 0..10 {
         let route = run_until_routed(&mut routing, &mut now, None);
         routing.redirect(now, route.generation, None);
@@ -359,7 +359,7 @@ fn success_resets_the_switch_backoff() {
 
 #[test]
 fn routing_switches_to_a_connected_leader_while_the_target_is_connecting() {
-    let (mut routing, now) = (routing(), MonotonicInstant(0));
+    let (mut routing, now) = (new_router(), MonotonicInstant(0));
     let mut out = Vec::new();
     assert_eq!(routing.route(now, &mut out), None);
     let Some(IoAction::Connect { broker, .. }) = out.pop() else { panic!("expected a connect") };
@@ -373,7 +373,7 @@ fn routing_switches_to_a_connected_leader_while_the_target_is_connecting() {
 /// An abandoned handshake costs the broker as much as a successful one.
 #[test]
 fn cold_start_limits_handshakes_with_overloaded_brokers() {
-    let (mut routing, mut now, mut out) = (routing(), MonotonicInstant(0), Vec::new());
+    let (mut routing, mut now, mut out) = (new_router(), MonotonicInstant(0), Vec::new());
     while now < MonotonicInstant(60_000_000) {
         routing.expire_connects(now);
         assert_eq!(routing.route(now, &mut out), None);

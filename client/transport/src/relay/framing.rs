@@ -29,7 +29,7 @@ pub struct Carrier {
 /// Reads the frames of a tunnel. A cancelled read loses its place in the stream.
 pub struct CarrierReader {
     stream: BufReader<Box<dyn AsyncRead + Send + Unpin>>,
-    content: Vec<u8>,
+    frame_buffer: Vec<u8>,
 }
 
 /// Writes the frames of a tunnel.
@@ -45,7 +45,7 @@ impl Carrier {
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
     ) -> Self {
-        let reader = CarrierReader { stream: BufReader::new(Box::new(reader)), content: Vec::new() };
+        let reader = CarrierReader { stream: BufReader::new(Box::new(reader)), frame_buffer: Vec::new() };
         Self { reader, writer: CarrierWriter(Box::new(writer)) }
     }
 
@@ -62,8 +62,8 @@ impl CarrierReader {
     /// # Errors
     ///
     /// Returns an error if the carrier fails or ends, or if the frame does not contain such a message.
-    pub async fn message<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        postcard::from_bytes(self.frame(u16::MAX).await?).map_err(invalid_data)
+    pub async fn read_message<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        postcard::from_bytes(self.read_frame(u16::MAX).await?).map_err(invalid_data)
     }
 
     /// Reads a datagram.
@@ -71,18 +71,18 @@ impl CarrierReader {
     /// # Errors
     ///
     /// Returns an error if the carrier fails or ends, or if the frame exceeds [`DATAGRAM_BYTES_MAX`].
-    pub async fn datagram(&mut self) -> io::Result<&[u8]> {
-        self.frame(DATAGRAM_BYTES_MAX).await
+    pub async fn read_datagram(&mut self) -> io::Result<&[u8]> {
+        self.read_frame(DATAGRAM_BYTES_MAX).await
     }
 
-    async fn frame(&mut self, bytes_max: u16) -> io::Result<&[u8]> {
-        let length = self.stream.read_u16_le().await.map_err(explain_end)?;
+    async fn read_frame(&mut self, bytes_max: u16) -> io::Result<&[u8]> {
+        let length = self.stream.read_u16_le().await.map_err(explain_end_of_stream)?;
         if length > bytes_max {
             return Err(invalid_data(format!("a frame has {length} bytes, but the limit is {bytes_max}")));
         }
-        self.content.resize(length.into(), 0);
-        self.stream.read_exact(&mut self.content).await.map_err(explain_end)?;
-        Ok(&self.content)
+        self.frame_buffer.resize(length.into(), 0);
+        self.stream.read_exact(&mut self.frame_buffer).await.map_err(explain_end_of_stream)?;
+        Ok(&self.frame_buffer)
     }
 }
 
@@ -92,7 +92,7 @@ impl CarrierWriter {
     /// # Errors
     ///
     /// Returns an error if the carrier fails.
-    pub async fn message(&mut self, message: &impl Serialize) -> io::Result<()> {
+    pub async fn write_message(&mut self, message: &impl Serialize) -> io::Result<()> {
         let mut batch = FrameBatch::default();
         batch.push(&postcard::to_stdvec(message).map_err(invalid_data)?);
         self.write(batch).await
@@ -133,7 +133,7 @@ fn invalid_data(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> i
 }
 
 /// Replaces the libraries' texts for the end of a stream, which is how every tunnel ends.
-fn explain_end(error: io::Error) -> io::Error {
+fn explain_end_of_stream(error: io::Error) -> io::Error {
     match error.kind() {
         kind @ io::ErrorKind::UnexpectedEof => io::Error::new(kind, "the other end closed the connection"),
         _ => error,
@@ -169,11 +169,12 @@ mod tests {
     #[tokio::test]
     async fn frames_have_the_specified_bytes() {
         let mut request = reader(b"\x01\x00\x03\x02\x00hi");
-        assert_eq!(request.message::<RelayRequest>().await.unwrap().broker, BrokerId(3));
-        assert_eq!(request.datagram().await.unwrap(), b"hi");
-        assert_eq!(request.datagram().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        assert_eq!(request.read_message::<RelayRequest>().await.unwrap().broker, BrokerId(3));
+        assert_eq!(request.read_datagram().await.unwrap(), b"hi");
+        assert_eq!(request.read_datagram().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
 
-        let response: RelayResponse = reader(b"\x09\x00\x02\x01\x02\x03b:1\x01\x01").message().await.unwrap();
+        let response: RelayResponse =
+            reader(b"\x09\x00\x02\x01\x02\x03b:1\x01\x01").read_message().await.unwrap();
         let members = vec![Member { id: BrokerId(2), address: "b:1".into() }];
         let rejection = Some(RelayRejection::Unreachable);
         assert_eq!(response, RelayResponse { relay: BrokerId(2), members, rejection });
@@ -181,6 +182,6 @@ mod tests {
 
     #[tokio::test]
     async fn datagram_of_1201_bytes_is_rejected_before_it_is_read() {
-        assert_eq!(reader(b"\xb1\x04").datagram().await.unwrap_err().kind(), io::ErrorKind::InvalidData);
+        assert_eq!(reader(b"\xb1\x04").read_datagram().await.unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 }

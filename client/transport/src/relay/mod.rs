@@ -55,9 +55,9 @@ pub enum TunnelLayer {
 impl TunnelLayer {
     /// Returns the purpose of an incoming connection, or `None` if it is a direct connection.
     #[must_use]
-    pub fn of(incoming: &Incoming) -> Option<Self> {
+    pub fn from_incoming(incoming: &Incoming) -> Option<Self> {
         let id = incoming.orig_dst_cid();
-        [Self::Carrier, Self::Relayed].into_iter().find(|layer| id.starts_with(layer.mark()))
+        [Self::Carrier, Self::Relayed].into_iter().find(|layer| id.starts_with(layer.connection_id_prefix()))
     }
 
     /// Adds the mark and the transport settings of this layer to the configuration of a client.
@@ -67,7 +67,7 @@ impl TunnelLayer {
         config.initial_dst_cid_provider(Arc::new(move || {
             let mut id = [0; MARKED_ID_BYTES];
             crypto::random().fill(&mut id).expect("the operating system provides random bytes");
-            id[..self.mark().len()].copy_from_slice(self.mark());
+            id[..self.connection_id_prefix().len()].copy_from_slice(self.connection_id_prefix());
             ConnectionId::new(&id)
         }));
         config
@@ -76,7 +76,7 @@ impl TunnelLayer {
     /// Returns the transport settings for one end of a connection. The MTU setting applies only to a carrier.
     #[must_use]
     pub fn transport_config(self, role: QuicEndpointRole, settings: QuicSettings) -> Arc<TransportConfig> {
-        let mut config = Arc::into_inner(quic::config(role, settings, TUNNEL_ADDRESS))
+        let mut config = Arc::into_inner(quic::direct_transport_config(role, settings, TUNNEL_ADDRESS))
             .expect("new settings are not shared");
         match self {
             Self::Carrier => config
@@ -86,12 +86,12 @@ impl TunnelLayer {
             Self::Relayed => config
                 .initial_mtu(DATAGRAM_BYTES_MAX)
                 .mtu_discovery_config(None)
-                .congestion_controller_factory(settings.congestion_control.capped()),
+                .congestion_controller_factory(settings.congestion_control.capped_controller_factory()),
         };
         Arc::new(config)
     }
 
-    fn mark(self) -> &'static [u8; 8] {
+    fn connection_id_prefix(self) -> &'static [u8; 8] {
         match self {
             Self::Carrier => b"sqcarry1",
             Self::Relayed => b"sqrelay1",

@@ -153,7 +153,7 @@ pub struct CdcStatus {
     /// The age of the last heartbeat in seconds.
     pub heartbeat_age_s: u64,
     /// The name of the process that currently runs the capture, if any.
-    pub runner: Option<String>,
+    pub runner_name: Option<String>,
 }
 
 impl Default for CdcSource {
@@ -222,7 +222,7 @@ impl CdcState {
     /// Extends `transaction` to store this capture, on the condition that it was last modified at revision `since`.
     /// Pass 0 for a new capture.
     #[must_use]
-    pub fn write(&self, since: Revision, transaction: Transaction) -> Transaction {
+    pub fn add_conditional_put(&self, since: Revision, transaction: Transaction) -> Transaction {
         let key = STATE.key(&self.name);
         transaction
             .when(Compare::Modified(KeyRange::One(key.clone()), CompareOp::Equal, since))
@@ -237,7 +237,7 @@ impl CdcState {
 
     /// Extends `transaction` to delete this capture. Its records stay in the log.
     #[must_use]
-    pub fn delete(&self, transaction: Transaction) -> Transaction {
+    pub fn add_delete_ops(&self, transaction: Transaction) -> Transaction {
         let deletions = [STATE, TABLE].map(|kind| Op::delete(kind.range(&self.name)));
         deletions.into_iter().chain(self.health_keys().delete_all()).fold(transaction, Transaction::then)
     }
@@ -247,7 +247,7 @@ impl CdcState {
     /// # Errors
     /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if a stored capture
     /// cannot be decoded.
-    pub async fn statuses(client: &Client) -> Result<Vec<CdcStatus>, KvError> {
+    pub async fn list_statuses(client: &Client) -> Result<Vec<CdcStatus>, KvError> {
         let captures = client.kv().all(RangeQuery::new(STATE.all())).await?.page.items;
         let healths = health::read(client, Some(NAMESPACE)).await?;
 
@@ -259,7 +259,7 @@ impl CdcState {
                 capture,
                 heartbeat: CdcProgress::from_health(&health),
                 heartbeat_age_s: health.heartbeat_age_s,
-                runner: health.lock_holder,
+                runner_name: health.lock_holder,
             })
         };
         captures.iter().map(status).collect()

@@ -87,7 +87,7 @@ impl CdcTable {
     /// Returns the operation that stores the table `id` of the capture `name`, or that deletes it if `table` is `None`.
     /// Also returns the operation's size in bytes.
     #[must_use]
-    pub fn write(name: &str, id: u32, table: Option<&Self>) -> (Op, usize) {
+    pub fn write_op_and_size(name: &str, id: u32, table: Option<&Self>) -> (Op, usize) {
         let key = TABLE.subkey(name, id.to_string());
         let value = table.map(Self::encode);
         let bytes = key.len() + value.as_deref().map_or(0, <[u8]>::len);

@@ -24,31 +24,33 @@ const GAUGES: [&str; 3] = ["lag_seconds", "lag_bytes", "retained_wal_bytes"];
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CdcProgress {
     /// When the capture last read from its database, in milliseconds since the Unix epoch (cluster time).
-    pub at_ms: i64,
+    pub last_read_at_ms: i64,
     /// How long the changes had been waiting at that read.
     pub lag_s: u64,
     /// The database WAL that the capture had not read yet.
     pub lag_bytes: u64,
     /// The WAL that the database retained for the capture.
-    pub retained_bytes: u64,
+    pub retained_wal_bytes: u64,
 }
 
 impl CdcProgress {
     /// Returns the ops that store the heartbeat and the gauges.
     pub fn put_ops(self, keys: &HealthKeys) -> impl Iterator<Item = Op> {
-        let gauges = GAUGES.into_iter().zip([self.lag_s, self.lag_bytes, self.retained_bytes]);
-        gauges.map(|(gauge, value)| keys.put_gauge(gauge, value)).chain([keys.put_heartbeat(self.at_ms)])
+        let gauges = GAUGES.into_iter().zip([self.lag_s, self.lag_bytes, self.retained_wal_bytes]);
+        gauges
+            .map(|(gauge, value)| keys.put_gauge(gauge, value))
+            .chain([keys.put_heartbeat(self.last_read_at_ms)])
     }
 
     pub(crate) fn from_health(health: &ObjectHealth) -> Self {
-        let [lag_s, lag_bytes, retained_bytes] =
+        let [lag_s, lag_bytes, retained_wal_bytes] =
             GAUGES.map(|gauge| health.gauges.get(gauge).copied().unwrap_or(0));
-        Self { at_ms: health.heartbeat_ms, lag_s, lag_bytes, retained_bytes }
+        Self { last_read_at_ms: health.heartbeat_ms, lag_s, lag_bytes, retained_wal_bytes }
     }
 
     /// Returns the health report of a capture with this progress.
     #[must_use]
-    pub fn report(self, capture: &CdcState) -> HealthReport {
+    pub fn health_report(self, capture: &CdcState) -> HealthReport {
         let CdcState { name, database, .. } = capture;
         if let Some(gap) = &capture.gap {
             let message = format!("the capture {name} has stopped: {}", truncate(&gap.description));
@@ -76,7 +78,7 @@ impl CdcProgress {
     }
 
     fn warning(self, CdcState { name, database, warnings, .. }: &CdcState) -> Option<Problem> {
-        let retained = ByteSize(self.retained_bytes);
+        let retained = ByteSize(self.retained_wal_bytes);
         if let Some(warning) = warnings.first() {
             Some(Problem::warning(
                 format!("a prerequisite of the capture {name} is no longer met: {}", truncate(warning)),
@@ -90,7 +92,7 @@ impl CdcProgress {
                 ),
                 "`sequor capture list` shows whether it is catching up",
             ))
-        } else if self.retained_bytes >= RETAINED_WAL_BYTES_MAX {
+        } else if self.retained_wal_bytes >= RETAINED_WAL_BYTES_MAX {
             Some(Problem::warning(
                 format!("the database {database} retains {retained} of WAL for the capture {name}"),
                 "check pg_stat_activity for a long-running transaction",
@@ -115,7 +117,7 @@ mod tests {
             CdcState { name: "orders".into(), database: "db/shop".into(), ..CdcState::default() };
         let mut progress = CdcProgress::default();
         change(&mut capture, &mut progress);
-        progress.report(&capture)
+        progress.health_report(&capture)
     }
 
     #[test]
@@ -124,7 +126,9 @@ mod tests {
         assert_eq!(report(|_, _| {}).problem, None);
         assert!(message(|capture, _| capture.warnings = vec!["no key".into()]).ends_with("met: no key"));
         assert!(message(|_, progress| progress.lag_s = 300).contains("is 300 s behind"));
-        assert!(message(|_, progress| progress.retained_bytes = 5 << 30).contains("retains 5.0 GiB of WAL"));
+        assert!(
+            message(|_, progress| progress.retained_wal_bytes = 5 << 30).contains("retains 5.0 GiB of WAL")
+        );
     }
 
     #[test]

@@ -6,8 +6,8 @@ use sequor_client::protocol::{BrokerRates, BrokerReadiness, GetStatusResponse, R
 use serde::Serialize;
 
 use crate::{
-    cluster_status::{BrokerStatusRow, describe_resources},
-    terminal::sanitize::excerpt,
+    cluster_status::{BrokerStatusRow, describe_resource_shortage},
+    terminal::sanitize::printable_excerpt,
 };
 
 /// Minimum time window over which rates are computed, in milliseconds, even if polls are more frequent.
@@ -93,7 +93,7 @@ impl BrokerMetrics {
             at_ms,
             role: status.role,
             term: status.term,
-            version: excerpt(activity.version.as_bytes()),
+            version: printable_excerpt(activity.version.as_bytes()),
             uptime_ms: activity.uptime_ms,
             last_index: status.last_index,
             commit: status.commit,
@@ -107,13 +107,13 @@ impl BrokerMetrics {
                 BrokerReadiness::CatchingUp => Some("catching up"),
                 BrokerReadiness::DiskStalled => Some("disk stalled"),
                 BrokerReadiness::Preparing => Some("preallocating"),
-                BrokerReadiness::Full(lacking) => Some(describe_resources(Some(lacking))),
+                BrokerReadiness::Full(lacking) => Some(describe_resource_shortage(Some(lacking))),
             },
-            writes_per_s: rates.map(|rates| rates.writes),
-            reads_per_s: rates.map(|rates| rates.reads),
-            records_per_s: rates.map(|rates| rates.records),
-            sync_ms: rates.and_then(|rates| rates.sync).map(ms),
-            commit_ms: rates.and_then(|rates| rates.commit).map(ms),
+            writes_per_s: rates.map(|rates| rates.writes_per_s),
+            reads_per_s: rates.map(|rates| rates.reads_per_s),
+            records_per_s: rates.map(|rates| rates.records_per_s),
+            sync_ms: rates.and_then(|rates| rates.mean_fsync_latency).map(ms),
+            commit_ms: rates.and_then(|rates| rates.mean_commit_latency).map(ms),
         }
     }
 }
@@ -150,7 +150,7 @@ impl BrokerTracker {
             let metrics = self.last_metrics.get(&row.id).cloned();
             BrokerOverview {
                 id: row.id,
-                address: excerpt(row.address.as_bytes()),
+                address: printable_excerpt(row.address.as_bytes()),
                 voter: row.voter,
                 reachable: row.reachable,
                 snapshot: row.snapshot,

@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 use super::{BrokerOverview, LockParticipant};
-use crate::terminal::{humanize::format_count, sanitize::excerpt};
+use crate::terminal::{humanize::format_count, sanitize::printable_excerpt};
 
 /// Number of broker events that are kept. Lock events have a separate limit of the same size, so that a busy lock
 /// cannot evict an election.
@@ -54,7 +54,7 @@ pub(super) struct EventLog {
     lock_events: VecDeque<ClusterEvent>,
     lock_event_rx: mpsc::Receiver<ClusterEvent>,
     /// Dropping this aborts the watch task.
-    _watching: JoinSet<()>,
+    _lock_watch_task: JoinSet<()>,
 }
 
 impl EventLog {
@@ -67,7 +67,7 @@ impl EventLog {
             broker_events: of_brokers,
             lock_events: of_locks,
             lock_event_rx: watched,
-            _watching: watching,
+            _lock_watch_task: watching,
         }
     }
 
@@ -78,7 +78,7 @@ impl EventLog {
         leader: Option<u64>,
         brokers: &[BrokerOverview],
     ) -> Vec<ClusterEvent> {
-        let new_events = self.brokers.diff(leader, brokers);
+        let new_events = self.brokers.events_since_last_poll(leader, brokers);
         self.broker_events.extend(new_events.into_iter().map(|(kind, text)| ClusterEvent {
             at_ms,
             kind,
@@ -97,7 +97,7 @@ impl EventLog {
 async fn watch_locks(client: Client, event_tx: mpsc::Sender<ClusterEvent>) {
     loop {
         // Ignore errors here, because the overview's lock list already reports them.
-        if let Ok(mut watcher) = client.watch_locks().await {
+        if let Ok(mut watcher) = client.locks().watch_all().await {
             while let Ok(change) = watcher.next().await {
                 let Some((kind, text)) = describe_lock_change(&change) else { continue };
                 let at_ms = client.wall_clock_ms();
@@ -121,7 +121,7 @@ fn describe_lock_change(
         return None;
     }
     let (LockParticipant { owner: who, fencing_token: token }, lock) =
-        (LockParticipant::from_entry(claimant), excerpt(lock.as_bytes()));
+        (LockParticipant::from_entry(claimant), printable_excerpt(lock.as_bytes()));
     let token = token.unwrap_or_default();
     Some(match kind {
         LockChangeKind::Enqueued => {
@@ -145,16 +145,20 @@ fn describe_lock_change(
 #[derive(Debug, Default)]
 struct BrokerEventTracker {
     /// The brokers of the previous poll. Empty before the first poll.
-    brokers: Vec<BrokerOverview>,
+    previous_brokers: Vec<BrokerOverview>,
     /// The id and term of the leader in the previous poll.
-    last_leader: Option<(u64, u64)>,
+    last_leader_and_term: Option<(u64, u64)>,
     /// Brokers that have come back and are still catching up.
-    catching_up: BTreeSet<u64>,
+    catching_up_brokers: BTreeSet<u64>,
 }
 
 impl BrokerEventTracker {
     /// Returns the events that describe the changes since the previous poll.
-    fn diff(&mut self, leader: Option<u64>, brokers: &[BrokerOverview]) -> Vec<(ClusterEventKind, String)> {
+    fn events_since_last_poll(
+        &mut self,
+        leader: Option<u64>,
+        brokers: &[BrokerOverview],
+    ) -> Vec<(ClusterEventKind, String)> {
         let mut events = Vec::new();
         for now in brokers {
             self.diff_broker(now, leader.is_some(), &mut events);
@@ -162,14 +166,17 @@ impl BrokerEventTracker {
         let leading =
             brokers.iter().find(|broker| Some(broker.id) == leader).and_then(BrokerOverview::current_metrics);
         let led = leader.zip(leading.map(|metrics| metrics.term));
-        let is_first = self.brokers.is_empty();
+        let is_first = self.previous_brokers.is_empty();
         match led {
-            _ if led == self.last_leader && !is_first => {}
+            _ if led == self.last_leader_and_term && !is_first => {}
             Some((id, term)) if is_first => {
                 events.push((ClusterEventKind::Plain, format!("Broker {id} is the leader in term {term}.")));
             }
             Some((id, term)) => {
-                let ends = self.brokers.iter().filter_map(|broker| Some(broker.metrics.as_ref()?.end_offset));
+                let ends = self
+                    .previous_brokers
+                    .iter()
+                    .filter_map(|broker| Some(broker.metrics.as_ref()?.end_offset));
                 let has_all = leading.map(|metrics| metrics.end_offset) >= ends.max();
                 let kept = if has_all { " It has every record that was committed before." } else { "" };
                 events.push((
@@ -182,8 +189,9 @@ impl BrokerEventTracker {
                 "There is no leader. Writes wait until a quorum elects one.".into(),
             )),
         }
-        self.catching_up.retain(|id| brokers.iter().any(|broker| broker.id == *id && broker.reachable));
-        (self.brokers, self.last_leader) = (brokers.to_vec(), led);
+        self.catching_up_brokers
+            .retain(|id| brokers.iter().any(|broker| broker.id == *id && broker.reachable));
+        (self.previous_brokers, self.last_leader_and_term) = (brokers.to_vec(), led);
         events
     }
 
@@ -194,10 +202,10 @@ impl BrokerEventTracker {
         events: &mut Vec<(ClusterEventKind, String)>,
     ) {
         let id = now.id;
-        let before = self.brokers.iter().find(|before| before.id == id);
+        let before = self.previous_brokers.iter().find(|before| before.id == id);
         let Some(metrics) = now.current_metrics() else {
             if before.is_none_or(|before| before.reachable) {
-                let has_led = self.last_leader.is_some_and(|(leader, _)| leader == id);
+                let has_led = self.last_leader_and_term.is_some_and(|(leader, _)| leader == id);
                 let suffix = if has_led { " It was the leader." } else { "" };
                 events.push((ClusterEventKind::Bad, format!("Broker {id} is unreachable.{suffix}")));
             }
@@ -218,9 +226,9 @@ impl BrokerEventTracker {
             events.push((ClusterEventKind::Plain, format!("Broker {id} is reachable again.")));
         }
         if has_restarted || !before.reachable {
-            self.catching_up.insert(id);
+            self.catching_up_brokers.insert(id);
         }
-        if has_leader && now.lag_entries == Some(0) && self.catching_up.remove(&id) {
+        if has_leader && now.lag_entries == Some(0) && self.catching_up_brokers.remove(&id) {
             events.push((
                 ClusterEventKind::Good,
                 format!("Broker {id} has caught up: it has all committed entries."),
@@ -281,7 +289,7 @@ mod tests {
         leader: Option<u64>,
         brokers: &[BrokerOverview],
     ) -> Vec<String> {
-        tracker.diff(leader, brokers).into_iter().map(|(_, text)| text).collect()
+        tracker.events_since_last_poll(leader, brokers).into_iter().map(|(_, text)| text).collect()
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::{
     cluster_status::KnownBrokers,
     exit_codes::{CliError, CliExitCode},
     schedules::{pending_runs::PendingRuns, run_outcome::RunOutcomeJson},
-    terminal::sanitize::excerpt,
+    terminal::sanitize::printable_excerpt,
 };
 
 /// Maximum number of rows in a list.
@@ -139,7 +139,7 @@ impl<T> TruncatedRowList<T> {
             Err(CliError::Message { exit: CliExitCode::NotAllowed, .. }) => {
                 *self = Self { error: Some(ACCESS_DENIED.to_owned()), ..Self::default() };
             }
-            Err(failure) => self.error = Some(excerpt(failure.to_string().as_bytes())),
+            Err(failure) => self.error = Some(printable_excerpt(failure.to_string().as_bytes())),
         }
     }
 }
@@ -172,9 +172,9 @@ pub(super) struct FetchedOverviewLists {
 impl FetchedOverviewLists {
     pub(super) async fn fetch(client: Client, timeout: Duration) -> Self {
         let (groups, locks, schedules) = tokio::join!(
-            with_read_timeout(groups(&client)),
-            with_read_timeout(locks(&client)),
-            with_read_timeout(schedules(&client))
+            with_read_timeout(fetch_group_rows(&client)),
+            with_read_timeout(fetch_lock_rows(&client)),
+            with_read_timeout(fetch_schedule_rows(&client))
         );
         let members =
             KnownBrokers::discover(&client, timeout).await.ok().filter(|members| members.is_from_leader);
@@ -184,18 +184,19 @@ impl FetchedOverviewLists {
 
 async fn with_read_timeout<T>(read: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     let timed_out = || {
-        CliExitCode::Unreachable.because(format!("no leader responded within {} s", READ_TIMEOUT.as_secs()))
+        CliExitCode::Unreachable
+            .with_message(format!("no leader responded within {} s", READ_TIMEOUT.as_secs()))
     };
     timeout(READ_TIMEOUT, read).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
-async fn groups(client: &Client) -> Result<Vec<ConsumerGroupRow>, CliError> {
-    let mut lags = client.lags().await?;
+async fn fetch_group_rows(client: &Client) -> Result<Vec<ConsumerGroupRow>, CliError> {
+    let mut lags = client.groups().lags().await?;
     if lags.len() > ROWS_MAX {
         lags.sort_by_key(|lag| Reverse(lag.records));
     }
     let group = |lag: GroupLag| ConsumerGroupRow {
-        name: excerpt(lag.group.name.as_bytes()),
+        name: printable_excerpt(lag.group.name.as_bytes()),
         position: lag.group.position.0,
         lag: lag.records,
         is_upper_bound: !lag.is_exact,
@@ -203,7 +204,7 @@ async fn groups(client: &Client) -> Result<Vec<ConsumerGroupRow>, CliError> {
         waiting_ms: lag.waiting_ms,
         members: lag.members,
         dead_letters: lag.dead_letters,
-        last_error: lag.group.last_error.map(|fault| excerpt(fault.as_bytes())),
+        last_error: lag.group.last_error.map(|fault| printable_excerpt(fault.as_bytes())),
     };
     Ok(lags.into_iter().map(group).collect())
 }
@@ -212,13 +213,13 @@ impl LockParticipant {
     pub(super) fn from_entry(entry: &LockQueueEntry) -> Self {
         let who = match entry.value.is_empty() {
             true => format!("lease {}", entry.lease),
-            false => excerpt(&entry.value),
+            false => printable_excerpt(&entry.value),
         };
         Self { owner: who, fencing_token: entry.token.map(|token| token.0) }
     }
 }
 
-async fn locks(client: &Client) -> Result<Vec<LockRow>, CliError> {
+async fn fetch_lock_rows(client: &Client) -> Result<Vec<LockRow>, CliError> {
     let lock = |(name, entries): (String, Vec<LockQueueEntry>)| {
         let (holders, waiters): (Vec<_>, Vec<_>) = entries.iter().partition(|one| one.token.is_some());
         let named = |all: &[&LockQueueEntry]| {
@@ -226,20 +227,20 @@ async fn locks(client: &Client) -> Result<Vec<LockRow>, CliError> {
         };
         LockRow {
             is_internal: Namespace::parse_lock_name(&name).is_some(),
-            name: excerpt(name.as_bytes()),
+            name: printable_excerpt(name.as_bytes()),
             holders: named(&holders),
             waiters: named(&waiters),
             holder_count: holders.len(),
             waiter_count: waiters.len(),
         }
     };
-    let mut locks: Vec<_> = client.locks().await?.into_iter().map(lock).collect();
+    let mut locks: Vec<_> = client.locks().list().await?.into_iter().map(lock).collect();
     let is_truncated = locks.len() > ROWS_MAX;
     locks.sort_by_key(|lock| (Reverse(if is_truncated { lock.waiter_count } else { 0 }), lock.is_internal));
     Ok(locks)
 }
 
-async fn schedules(client: &Client) -> Result<Vec<ScheduleRow>, CliError> {
+async fn fetch_schedule_rows(client: &Client) -> Result<Vec<ScheduleRow>, CliError> {
     let Listing { items: mut statuses, undecodable } = ScheduleClient::new(client).statuses().await?;
     if statuses.len() > ROWS_MAX {
         statuses.sort_by_key(|status| Reverse(status.failures()));
@@ -251,23 +252,23 @@ async fn schedules(client: &Client) -> Result<Vec<ScheduleRow>, CliError> {
     let schedule = |status: &sequor_jobs::ScheduleStatus| {
         let last = status.recent.last().map(RunOutcomeJson::new);
         ScheduleRow {
-            name: excerpt(status.name.as_bytes()),
-            when: excerpt(status.schedule.calendar.as_bytes()),
+            name: printable_excerpt(status.name.as_bytes()),
+            when: printable_excerpt(status.schedule.calendar.as_bytes()),
             next_ms: status.schedule.pause.is_none().then_some(status.schedule.next_ms),
             last_ms: last.as_ref().map(|last| last.fire_time_ms),
-            last: last.map(|last| excerpt(last.describe().as_bytes())),
+            last: last.map(|last| printable_excerpt(last.describe().as_bytes())),
             failures: status.failures(),
-            state: waiting.current_state(&status.name).map(|now| excerpt(now.as_bytes())),
+            state: waiting.describe_oldest_run(&status.name).map(|now| printable_excerpt(now.as_bytes())),
         }
     };
     let undecodable_row = |error: &DecodeError| ScheduleRow {
-        name: excerpt(ReservedKey::parse(&error.key).map_or("", |key| key.name).as_bytes()),
+        name: printable_excerpt(ReservedKey::parse(&error.key).map_or("", |key| key.name).as_bytes()),
         when: String::new(),
         next_ms: None,
         last_ms: None,
         last: None,
         failures: 0,
-        state: Some(excerpt(format!("blocked: {error}").as_bytes())),
+        state: Some(printable_excerpt(format!("blocked: {error}").as_bytes())),
     };
     Ok(undecodable.iter().map(undecodable_row).chain(statuses.iter().map(schedule)).collect())
 }
@@ -281,9 +282,9 @@ mod tests {
         let mut list = TruncatedRowList::default();
         list.update(Ok(vec![0; ROWS_MAX + 3]));
         assert_eq!((list.rows.len(), list.more, &list.error), (ROWS_MAX, 3, &None));
-        list.update(Err(CliExitCode::Unreachable.because("silence")));
+        list.update(Err(CliExitCode::Unreachable.with_message("silence")));
         assert_eq!((list.rows.len(), list.error.as_deref()), (ROWS_MAX, Some("silence")));
-        list.update(Err(CliExitCode::NotAllowed.because("no rule")));
+        list.update(Err(CliExitCode::NotAllowed.with_message("no rule")));
         assert_eq!((list.rows.len(), list.more, list.error.as_deref()), (0, 0, Some(ACCESS_DENIED)));
     }
 }

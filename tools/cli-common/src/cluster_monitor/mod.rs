@@ -36,9 +36,9 @@ pub use self::{
         ClusterResourceTables, ConsumerGroupRow, LockParticipant, LockRow, ScheduleRow, TruncatedRowList,
     },
 };
-pub use crate::terminal::sanitize::excerpt;
+pub use crate::terminal::sanitize::printable_excerpt;
 use crate::{
-    cluster_status::{self, KnownBrokers, with_round_trips},
+    cluster_status::{self, KnownBrokers, extend_by_round_trips},
     exit_codes::CliError,
 };
 
@@ -46,7 +46,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between polls, which applies after a leader change.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// Timeout for the responses of one poll, before [`with_round_trips`]. A slower broker counts as unreachable.
+/// Timeout for the responses of one poll, before [`extend_by_round_trips`]. A slower broker counts as unreachable.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Each row of a list delays the next read of the lists by this much, so that a thousand groups put no more load on the
 /// leader than a hundred.
@@ -108,22 +108,22 @@ impl OverviewPoller {
     pub async fn poll(&mut self) -> ClusterOverview {
         self.last_poll = (Instant::now(), self.client.health().borrow().leader);
         let (at_ms, poll_timeout) =
-            (self.client.wall_clock_ms(), with_round_trips(&self.client, POLL_TIMEOUT));
+            (self.client.wall_clock_ms(), extend_by_round_trips(&self.client, POLL_TIMEOUT));
         if self.list_fetch.is_empty() && self.next_list_fetch_at <= self.last_poll.0 {
             self.list_fetch.spawn(FetchedOverviewLists::fetch(self.client.clone(), poll_timeout));
         }
         let (reports, read) = tokio::join!(
-            self.members.reports(&self.client, POLL_TIMEOUT),
+            self.members.fetch_status_reports(&self.client, POLL_TIMEOUT),
             timeout(poll_timeout, self.list_fetch.join_next())
         );
-        let rows = self.members.rows(&reports);
+        let rows = self.members.build_status_rows(&reports);
         if let Ok(Some(Ok(read))) = read {
             if let Some(members) = self.lists.update(read) {
                 self.members = members;
             }
             self.next_list_fetch_at = self.last_poll.0 + LIST_DELAY_PER_ROW * self.lists.total_rows();
         }
-        let leader_result = cluster_status::leader(&rows);
+        let leader_result = cluster_status::find_quorum_leader(&rows);
         let brokers = self.brokers.update(&rows, reports, at_ms);
         let (leader, failure) = (leader_result.as_ref().ok().copied(), leader_result.err());
         let events = self.event_log.update(at_ms, leader, &brokers);

@@ -45,18 +45,19 @@ impl PendingRuns {
     }
 
     /// Returns the pending runs of a schedule with their states, oldest first.
-    pub fn of_schedule(&self, name: &str) -> Vec<PendingRunJson> {
+    pub fn runs_of_schedule(&self, name: &str) -> Vec<PendingRunJson> {
         let open = self.runs.iter().filter(|due| due.name == name);
-        open.map(|due| PendingRunJson { fire_time_ms: due.fire_time_ms, state: self.state(due) }).collect()
+        open.map(|due| PendingRunJson { fire_time_ms: due.fire_time_ms, state: self.describe_run_state(due) })
+            .collect()
     }
 
     /// Returns the state of a schedule's oldest pending run, or a warning if no worker is running.
-    pub fn current_state(&self, name: &str) -> Option<String> {
-        let first = self.of_schedule(name).into_iter().next().map(|first| first.state);
+    pub fn describe_oldest_run(&self, name: &str) -> Option<String> {
+        let first = self.runs_of_schedule(name).into_iter().next().map(|first| first.state);
         first.or_else(|| (!self.has_worker).then(|| NO_WORKER.to_owned()))
     }
 
-    fn state(&self, due: &ScheduledRun) -> String {
+    fn describe_run_state(&self, due: &ScheduledRun) -> String {
         let of_due =
             self.rejections.iter().filter(|it| it.name == due.name && it.fire_time_ms == due.fire_time_ms);
         let workers = |is_full| -> Vec<_> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sequor_jobs::{ScheduleHistoryEntry, ScheduledRunOutcome, SkipReason};
 use serde::Serialize;
 
-use crate::terminal::{humanize::time, table::RowStyle};
+use crate::terminal::{humanize::format_elapsed, table::RowStyle};
 
 /// The JSON output for the outcome of a scheduled run.
 #[derive(Debug, Default, Serialize)]
@@ -72,7 +72,7 @@ impl RunOutcomeJson {
 
     /// Formats the run's duration. Returns an empty string if it is unknown.
     pub fn format_duration(&self) -> String {
-        self.duration_ms.map(|took| time(Duration::from_millis(took))).unwrap_or_default()
+        self.duration_ms.map(|took| format_elapsed(Duration::from_millis(took))).unwrap_or_default()
     }
 }
 

@@ -45,7 +45,7 @@ impl BufferedStdout {
     }
 
     /// Appends `text` and a newline to the buffer.
-    pub fn line(&mut self, text: &str) {
+    pub fn push_line(&mut self, text: &str) {
         self.pending.extend_from_slice(text.as_bytes());
         self.pending.push(b'\n');
     }
@@ -82,7 +82,7 @@ impl BufferedStdout {
 pub struct StdoutCloseWatcher {
     /// A handle to stdout that is only polled, or `None` if stdout cannot be watched. It is never written to, because
     /// it shares the mode of stdout, which may be blocking.
-    out: Option<Sender>,
+    polled_stdout: Option<Sender>,
 }
 
 impl StdoutCloseWatcher {
@@ -91,12 +91,12 @@ impl StdoutCloseWatcher {
         let out = io::stdout().as_fd().try_clone_to_owned().and_then(Sender::from_owned_fd_unchecked);
         // A regular file cannot be watched (EPERM), and has no reader. After any other error, a write detects the
         // closed pipe.
-        Self { out: out.ok() }
+        Self { polled_stdout: out.ok() }
     }
 
     /// Waits until the reader has closed the pipe, and returns the matching failure. Cancel safe.
     pub async fn closed(&self) -> CliError {
-        match &self.out {
+        match &self.polled_stdout {
             Some(out) if out.ready(Interest::ERROR).await.is_ok() => CliError::BrokenPipe,
             // There is nothing to watch, or the runtime is shutting down.
             _ => pending().await,
@@ -105,8 +105,8 @@ impl StdoutCloseWatcher {
 }
 
 /// Prints a status line on stderr, prefixed with the program name: `sequor cron: …`.
-pub fn notice(program: &str, text: &str) {
-    stderr::line(&format!("{program}: {text}"));
+pub fn print_notice(program: &str, text: &str) {
+    stderr::write_line(&format!("{program}: {text}"));
 }
 
 /// Like [`print()`], but ignores a closed pipe. For commands whose exit code matters even if their output is not read.

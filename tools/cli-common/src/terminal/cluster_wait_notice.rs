@@ -42,10 +42,10 @@ impl WaitNoticeDelay {
 }
 
 /// Prints a status line on stderr, with control characters escaped.
-pub fn notice(text: &str) {
+pub fn print_wait_notice(text: &str) {
     // Clear the line, which may contain a progress bar.
     let clear = if io::stderr().is_terminal() { "\r\u{1b}[K" } else { "" };
-    stderr::line(&format!("{clear}{}", sanitize(text)));
+    stderr::write_line(&format!("{clear}{}", sanitize(text)));
 }
 
 /// Waits for the first connection, and prints a notice with `hint` if it is slow.
@@ -58,7 +58,7 @@ pub(crate) async fn wait_for_first_connection<T>(
     match timeout(WaitNoticeDelay::Interactive.delay(), &mut connecting).await {
         Ok(connected) => connected,
         Err(_elapsed) => {
-            notice(&format!("waiting for a broker at {}: {hint}", addresses(brokers)));
+            print_wait_notice(&format!("waiting for a broker at {}: {hint}", format_addresses(brokers)));
             connecting.await
         }
     }
@@ -89,7 +89,8 @@ async fn with_outage_notices_pinned<T>(
         done = work => done,
         never = watching => match never {},
     };
-    let brokers = if done.is_err() { client.brokers().await.unwrap_or_default() } else { Vec::new() };
+    let brokers =
+        if done.is_err() { client.cluster().brokers().await.unwrap_or_default() } else { Vec::new() };
     done.map_err(|failure| {
         failure.with_cluster_state(|| leaderless_note(&client.health().borrow(), &brokers))
     })
@@ -106,11 +107,11 @@ async fn report_outages(client: &Client, mode: WaitNoticeDelay) -> Infallible {
     loop {
         wait_for_health(&mut health, |health| !health.is_healthy()).await;
         if timeout(mode.delay(), wait_for_health(&mut health, ConnectionHealth::is_healthy)).await.is_err() {
-            let brokers = client.brokers().await.unwrap_or_default();
+            let brokers = client.cluster().brokers().await.unwrap_or_default();
             let description = describe_outage(&health.borrow(), &brokers, had_leader);
-            notice(&description);
+            print_wait_notice(&description);
             wait_for_health(&mut health, ConnectionHealth::is_healthy).await;
-            notice("the cluster is reachable again");
+            print_wait_notice("the cluster is reachable again");
         }
         had_leader = true;
     }
@@ -131,15 +132,15 @@ fn describe_outage(health: &ConnectionHealth, brokers: &[Member], had_leader: bo
         return format!("waiting for the cluster: {rejection}");
     }
     let state = if had_leader { "lost the cluster, retrying" } else { "waiting for the cluster" };
-    let cause = health.link_error().map_or_else(String::new, |error| format!(" ({error})"));
+    let cause = health.most_serious_link_error().map_or_else(String::new, |error| format!(" ({error})"));
     format!("{state}: {}{cause}", no_leader_message(brokers))
 }
 
 fn no_leader_message(brokers: &[Member]) -> String {
-    format!("no leader is reachable at {}", addresses(brokers))
+    format!("no leader is reachable at {}", format_addresses(brokers))
 }
 
-fn addresses(brokers: &[Member]) -> String {
+fn format_addresses(brokers: &[Member]) -> String {
     brokers.iter().map(|broker| &*broker.address).collect::<Vec<_>>().join(", ")
 }
 

@@ -36,7 +36,7 @@ pub fn format_count(number: u64, noun: &str) -> String {
 }
 
 /// Formats a count without thousands separators, for output that scripts may parse: 34924 records.
-pub fn plain_count(number: u64, noun: &str) -> String {
+pub fn format_plain_count(number: u64, noun: &str) -> String {
     format!("{number} {}", pluralize(number, noun))
 }
 
@@ -68,12 +68,12 @@ fn pluralize(number: u64, noun: &str) -> String {
 }
 
 /// Formats a size in binary units: 12 B, 1.50 MiB.
-pub fn bytes(bytes: u64) -> String {
+pub fn format_bytes(bytes: u64) -> String {
     indicatif::BinaryBytes(bytes).to_string()
 }
 
 /// Formats a duration: 312 ms, 1.24 s.
-pub fn time(time: Duration) -> String {
+pub fn format_elapsed(time: Duration) -> String {
     if time < Duration::from_secs(1) {
         return format!("{} ms", time.as_millis());
     }
@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(format_count(1, "batch"), "1 batch");
         assert_eq!(format_count(350, "batch"), "350 batches");
         assert_eq!(format_count(34_924, "record"), "34,924 records");
-        assert_eq!(plain_count(34_924, "record"), "34924 records");
+        assert_eq!(format_plain_count(34_924, "record"), "34924 records");
     }
 
     #[test]
@@ -152,8 +152,8 @@ mod tests {
 
     #[test]
     fn durations_and_sizes_use_readable_units() {
-        assert_eq!(time(Duration::from_micros(312_700)), "312 ms");
-        assert_eq!(time(Duration::from_millis(1236)), "1.24 s");
+        assert_eq!(format_elapsed(Duration::from_micros(312_700)), "312 ms");
+        assert_eq!(format_elapsed(Duration::from_millis(1236)), "1.24 s");
         assert_eq!(
             [119_999, 120_000, 172_799_000, 172_800_000].map(format_coarse_ms),
             ["119 s", "2 min", "47 h", "2 d"]

@@ -36,8 +36,8 @@ use rustix::{
 use tokio::{sync::Notify, time::timeout};
 
 use crate::{
-    exit_codes::{CliError, cannot},
-    terminal::humanize::plain_count,
+    exit_codes::{CliError, cannot_error},
+    terminal::humanize::format_plain_count,
 };
 
 /// Maximum number of bytes queued for stderr.
@@ -98,9 +98,9 @@ enum OutputChunk {
 #[derive(Debug)]
 struct QueuedWriter {
     queue: Mutex<OutputQueue>,
-    /// Notifies waiters that a chunk was queued or written: `changed` wakes threads, and `emptied` wakes async tasks.
-    changed: Condvar,
-    emptied: Notify,
+    /// Notifies waiters that a chunk was queued or written: `thread_wakeup` wakes threads, and `emptied` wakes async tasks.
+    thread_wakeup: Condvar,
+    task_wakeup: Notify,
     /// Whether the writer thread could be spawned.
     has_thread: OnceLock<bool>,
 }
@@ -119,7 +119,7 @@ struct OutputQueue {
     /// The first error from writing to stdout that has not been reported yet.
     write_error: Option<Errno>,
     /// Whether the last byte written to stderr was a newline.
-    is_line_ended: bool,
+    stderr_ends_with_newline: bool,
 }
 
 impl StdStream {
@@ -137,7 +137,7 @@ impl StdStream {
         }
     }
 
-    fn bytes_max(self) -> usize {
+    fn max_queued_bytes(self) -> usize {
         match self {
             Self::Out => OUT_BYTES_MAX,
             Self::Err => ERR_BYTES_MAX,
@@ -152,22 +152,22 @@ impl StdStream {
         while self == Self::Out && queue.queued_bytes[self as usize] >= OUT_BYTES_MAX {
             queue = writer.wait(queue);
         }
-        queue.add(self, bytes, self.bytes_max());
+        queue.push_or_drop(self, bytes, self.max_queued_bytes());
         writer.wake(queue);
     }
 
     /// Queues the program's final message, even if the queue is full.
-    pub(crate) fn push_last(self, bytes: &[u8]) {
+    pub(crate) fn push_final_message(self, bytes: &[u8]) {
         let writer = self.writer();
         let mut queue = writer.lock();
-        queue.add(self, bytes, 2 * self.bytes_max());
+        queue.push_or_drop(self, bytes, 2 * self.max_queued_bytes());
         writer.wake(queue);
     }
 
     /// Queues output that a child command wrote to `pipe`. If the reader of this stream is slow, waits, which slows the
     /// command down (backpressure) and loses nothing. If the reader has stalled, stops waiting and may drop output,
     /// because a blocked command would hold its lock forever.
-    pub async fn forward(self, bytes: &[u8], pipe: BorrowedFd<'_>) {
+    pub async fn forward_child_output(self, bytes: &[u8], pipe: BorrowedFd<'_>) {
         let has_capacity = |queue: &mut OutputQueue| {
             let queued_bytes = queue.queued_bytes[self as usize];
             queued_bytes < FORWARDED_BYTES_MAX
@@ -179,15 +179,15 @@ impl StdStream {
         let writer = self.writer();
         writer.wait_until(has_capacity).await;
         let mut queue = writer.lock();
-        queue.add(self, bytes, ERR_BYTES_MAX);
+        queue.push_or_drop(self, bytes, ERR_BYTES_MAX);
         writer.wake(queue);
     }
 }
 
 impl QueuedWriter {
     fn new() -> Self {
-        let (changed, emptied, has_thread) = Default::default();
-        Self { queue: Mutex::new(OutputQueue::new()), changed, emptied, has_thread }
+        let (thread_wakeup, task_wakeup, has_thread) = Default::default();
+        Self { queue: Mutex::new(OutputQueue::new()), thread_wakeup, task_wakeup, has_thread }
     }
 
     fn lock(&self) -> MutexGuard<'_, OutputQueue> {
@@ -196,12 +196,12 @@ impl QueuedWriter {
 
     /// Waits until the queue changes or the poll interval elapses.
     fn wait<'a>(&self, queue: MutexGuard<'a, OutputQueue>) -> MutexGuard<'a, OutputQueue> {
-        self.changed.wait_timeout(queue, POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0
+        self.thread_wakeup.wait_timeout(queue, POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0
     }
 
     async fn wait_until(&self, mut condition: impl FnMut(&mut OutputQueue) -> bool) {
         loop {
-            let mut emptied = pin!(self.emptied.notified());
+            let mut emptied = pin!(self.task_wakeup.notified());
             emptied.as_mut().enable();
             if condition(&mut self.lock()) {
                 return;
@@ -214,7 +214,7 @@ impl QueuedWriter {
         drop(queue);
         let start = || thread::Builder::new().name("sequor-output".to_owned()).spawn(|| self.run()).is_ok();
         if *self.has_thread.get_or_init(start) {
-            self.changed.notify_all();
+            self.thread_wakeup.notify_all();
         } else {
             // Without a writer thread, write synchronously, so that the program can still report why it exits.
             while self.write_next() {}
@@ -223,7 +223,7 @@ impl QueuedWriter {
 
     fn run(&self) {
         loop {
-            drop(self.changed.wait_while(self.lock(), |queue| queue.chunks.is_empty()));
+            drop(self.thread_wakeup.wait_while(self.lock(), |queue| queue.chunks.is_empty()));
             self.write_next();
         }
     }
@@ -232,7 +232,7 @@ impl QueuedWriter {
     fn write_next(&self) -> bool {
         let mut queue = self.lock();
         let Some(chunk) = queue.chunks.pop_front() else { return false };
-        let is_line_ended = queue.is_line_ended;
+        let is_line_ended = queue.stderr_ends_with_newline;
         queue.is_writing = true;
         drop(queue);
         let (stream, queued_bytes, bytes) = match chunk {
@@ -254,11 +254,11 @@ impl QueuedWriter {
         match stream {
             StdStream::Out => queue.write_error = queue.write_error.or(written.err()),
             // A write error on stderr cannot be reported anywhere.
-            StdStream::Err => queue.is_line_ended = bytes.ends_with(b"\n"),
+            StdStream::Err => queue.stderr_ends_with_newline = bytes.ends_with(b"\n"),
         }
         drop(queue);
-        self.changed.notify_all();
-        self.emptied.notify_waiters();
+        self.thread_wakeup.notify_all();
+        self.task_wakeup.notify_waiters();
         true
     }
 
@@ -292,7 +292,7 @@ impl OutputQueue {
             last_progress,
             unread_bytes: 0,
             write_error: None,
-            is_line_ended: true,
+            stderr_ends_with_newline: true,
         }
     }
 
@@ -301,7 +301,7 @@ impl OutputQueue {
     }
 
     /// Queues bytes, or counts them as dropped if `max_bytes` bytes are already queued.
-    fn add(&mut self, stream: StdStream, new: &[u8], max_bytes: usize) {
+    fn push_or_drop(&mut self, stream: StdStream, new: &[u8], max_bytes: usize) {
         if new.is_empty() {
             return;
         }
@@ -359,13 +359,14 @@ impl OutputQueue {
 pub fn stdout_failure(error: io::Error) -> CliError {
     match error.kind() {
         io::ErrorKind::BrokenPipe => CliError::BrokenPipe,
-        _ => cannot("write to standard output")(error),
+        _ => cannot_error("write to standard output")(error),
     }
 }
 
 /// Returns the line that replaces dropped output.
 fn dropped_notice(lines: usize, bytes: usize, output: &str) -> String {
-    let (line_count, size) = (plain_count(lines as u64, "line"), plain_count(bytes as u64, "byte"));
+    let (line_count, size) =
+        (format_plain_count(lines as u64, "line"), format_plain_count(bytes as u64, "byte"));
     let message = format!("dropped {line_count} ({size}) here: {output} was not read in time");
     match IS_LOG_JSON.load(Ordering::Relaxed) {
         true => {
@@ -406,7 +407,7 @@ pub async fn flush_stdout() -> Result<(), CliError> {
 ///
 /// # Errors
 /// Fails like [`flush_stdout`]. Also fails with a signal's exit code if that signal arrives during the wait.
-pub fn finish_stdout() -> Result<(), CliError> {
+pub fn flush_stdout_blocking() -> Result<(), CliError> {
     let writer = StdStream::Out.writer();
     let mut queue = writer.lock();
     while queue.queued_bytes[StdStream::Out as usize] > 0 {
@@ -419,7 +420,7 @@ pub fn finish_stdout() -> Result<(), CliError> {
 }
 
 /// Waits for stderr to drain for as long as its reader makes progress, up to a limit.
-pub(crate) fn finish_stderr() {
+pub(crate) fn flush_stderr_blocking() {
     wait_for_stderr(DEFAULT_DRAIN_TIMEOUT);
 }
 
@@ -452,10 +453,10 @@ mod tests {
     fn dropped_output_is_counted_at_its_position() {
         let mut queue = OutputQueue::new();
         for line in ["one\n", "two\n", "three\n", "four\nfive\n"] {
-            queue.add(StdStream::Err, line.as_bytes(), 8);
+            queue.push_or_drop(StdStream::Err, line.as_bytes(), 8);
         }
-        queue.add(StdStream::Out, b"data\n", 8);
-        queue.add(StdStream::Err, b"last\n", 16);
+        queue.push_or_drop(StdStream::Out, b"data\n", 8);
+        queue.push_or_drop(StdStream::Err, b"last\n", 16);
         let rendered = queue.chunks.iter().map(|chunk| match chunk {
             OutputChunk::Bytes(stream, bytes) => format!("{stream:?} {}", bytes.escape_ascii()),
             OutputChunk::Gap { lines, bytes } => format!("{lines} lines, {bytes} bytes"),

@@ -11,12 +11,12 @@ const TEXT_CHARACTERS_MAX: usize = 200;
 
 /// Escapes all control characters in `text`, including newlines, so that it is safe to print on one line.
 pub fn sanitize(text: &str) -> String {
-    escaped(text, is_terminal_control)
+    escape_chars(text, is_terminal_control)
 }
 
 /// Escapes all control characters in `text` except newlines.
 pub fn sanitize_lines(text: &str) -> String {
-    escaped(text, |character| character != '\n' && is_terminal_control(character))
+    escape_chars(text, |character| character != '\n' && is_terminal_control(character))
 }
 
 /// Converts a path to text, and escapes its control characters.
@@ -26,7 +26,7 @@ pub fn sanitize_path(path: &Path) -> String {
 
 /// Converts untrusted bytes to one printable line, truncated to 200 characters.
 #[must_use]
-pub fn excerpt(bytes: &[u8]) -> String {
+pub fn printable_excerpt(bytes: &[u8]) -> String {
     // No character has more than four bytes.
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(4 * TEXT_CHARACTERS_MAX + 1)]);
     match text.char_indices().nth(TEXT_CHARACTERS_MAX) {
@@ -35,7 +35,7 @@ pub fn excerpt(bytes: &[u8]) -> String {
     }
 }
 
-fn escaped(text: &str, needs_escape: impl Fn(char) -> bool) -> String {
+fn escape_chars(text: &str, needs_escape: impl Fn(char) -> bool) -> String {
     let mut output = String::with_capacity(text.len());
     for character in text.chars() {
         if needs_escape(character) {
@@ -70,9 +70,9 @@ mod tests {
 
     #[test]
     fn excerpt_is_truncated_and_escaped() {
-        assert_eq!(excerpt(b"a\x1b[2J\xff"), "a\\u{1b}[2J\u{fffd}");
-        assert_eq!(excerpt("𝄞".repeat(200).as_bytes()), "𝄞".repeat(200));
-        assert_eq!(excerpt("𝄞".repeat(201).as_bytes()), "𝄞".repeat(200) + "…");
+        assert_eq!(printable_excerpt(b"a\x1b[2J\xff"), "a\\u{1b}[2J\u{fffd}");
+        assert_eq!(printable_excerpt("𝄞".repeat(200).as_bytes()), "𝄞".repeat(200));
+        assert_eq!(printable_excerpt("𝄞".repeat(201).as_bytes()), "𝄞".repeat(200) + "…");
     }
 
     #[test]

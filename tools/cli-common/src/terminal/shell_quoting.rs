@@ -22,7 +22,7 @@ use crate::terminal::sanitize::sanitize;
 const PROGRAM: &str = "sequor";
 
 /// Returns how to invoke this program: by its name if `PATH` finds it, otherwise by its path.
-pub fn program() -> String {
+pub fn program_invocation() -> String {
     let Ok(path) = env::current_exe() else { return PROGRAM.to_owned() };
     if is_on_path(&path, env::var_os("PATH").as_deref()) {
         return PROGRAM.to_owned();
@@ -30,7 +30,7 @@ pub fn program() -> String {
     let here = env::current_dir().ok();
     // Keep the leading `./`: a shell looks up a name without a slash in `PATH`.
     let short = here.and_then(|here| path.strip_prefix(here).ok().map(|path| Path::new(".").join(path)));
-    quote(&short.unwrap_or(path))
+    quote_path(&short.unwrap_or(path))
 }
 
 /// Returns whether looking up this program's name in `search` finds the file at `path`.
@@ -43,23 +43,23 @@ fn is_on_path(path: &Path, search: Option<&OsStr>) -> bool {
 }
 
 /// Quotes a path as a single shell word.
-pub fn quote(path: &Path) -> String {
+pub fn quote_path(path: &Path) -> String {
     let bytes = path.as_os_str().as_bytes();
     let here = if bytes.starts_with(b"-") { "./" } else { "" };
     format!("{here}{}", quote_word(bytes))
 }
 
-/// Quotes any text as a single shell word. Unlike [`quote`], it keeps a leading `-`.
+/// Quotes any text as a single shell word. Unlike [`quote_path`], it keeps a leading `-`.
 pub fn quote_word(word: impl AsRef<[u8]>) -> String {
     let bytes = word.as_ref();
     match str::from_utf8(bytes) {
-        Ok(text) if !text.is_empty() && text.bytes().all(is_plain) => text.to_owned(),
+        Ok(text) if !text.is_empty() && text.bytes().all(needs_no_quoting) => text.to_owned(),
         Ok(text) if sanitize(text) == text => format!("'{}'", text.replace('\'', r"'\''")),
         _ => format!("$'{}'", bytes.iter().map(|byte| escape_byte(*byte)).collect::<String>()),
     }
 }
 
-fn is_plain(byte: u8) -> bool {
+fn needs_no_quoting(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"/._-+,:@".contains(&byte)
 }
 
@@ -98,8 +98,8 @@ mod tests {
 
     #[test]
     fn plain_paths_are_not_quoted() {
-        assert_eq!(quote(Path::new("./demo_2/broker-1.toml")), "./demo_2/broker-1.toml");
-        assert_eq!(quote(Path::new("-demo")), "./-demo");
+        assert_eq!(quote_path(Path::new("./demo_2/broker-1.toml")), "./demo_2/broker-1.toml");
+        assert_eq!(quote_path(Path::new("-demo")), "./-demo");
     }
 
     #[test]
@@ -107,7 +107,7 @@ mod tests {
         for path in
             ["my demo", "it's", "$HOME;`x`", "~", "a\\b", "\"q\"", "*?[a]", "#x", "&|<>(){}!", "a=b", "ä"]
         {
-            let script = format!("printf %s {}", quote(Path::new(path)));
+            let script = format!("printf %s {}", quote_path(Path::new(path)));
             let output = Command::new("sh").args(["-c", &script]).output().unwrap();
             assert_eq!(String::from_utf8(output.stdout).unwrap(), path, "{script}");
         }
@@ -115,8 +115,8 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped_in_octal() {
-        assert_eq!(quote(Path::new("a\nb's\u{1b}")), r"$'a\012b\'s\033'");
-        assert_eq!(quote(Path::new(OsStr::from_bytes(b"\xff \\"))), r"$'\377 \\'");
-        assert_eq!(quote(Path::new("")), "''");
+        assert_eq!(quote_path(Path::new("a\nb's\u{1b}")), r"$'a\012b\'s\033'");
+        assert_eq!(quote_path(Path::new(OsStr::from_bytes(b"\xff \\"))), r"$'\377 \\'");
+        assert_eq!(quote_path(Path::new("")), "''");
     }
 }

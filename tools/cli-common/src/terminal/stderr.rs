@@ -28,7 +28,7 @@ const REDRAW_HZ: u8 = 20;
 const DEFAULT_COLUMNS: u16 = 80;
 
 /// Writes a line to stderr.
-pub fn line(text: &str) {
+pub fn write_line(text: &str) {
     write(format!("{text}\n"));
 }
 
@@ -40,7 +40,7 @@ pub fn write(bytes: impl AsRef<[u8]>) {
 impl CliError {
     /// Prints the failure on stderr with control characters escaped: one line for the error, and one for each cause.
     /// Returns the exit code.
-    pub fn report(self, program: &str) -> ExitCode {
+    pub fn print_to_stderr(self, program: &str) -> ExitCode {
         let (exit, text, causes) = match self {
             Self::BrokenPipe => return CliExitCode::Ok.into(),
             Self::Code(code) => return code.into(),
@@ -48,7 +48,7 @@ impl CliError {
         };
         let mut message = format!("{program}: {text}\n");
         causes.iter().for_each(|cause| message += &format!("  because: {cause}\n"));
-        StdStream::Err.push_last(sanitize_lines(&message).as_bytes());
+        StdStream::Err.push_final_message(sanitize_lines(&message).as_bytes());
         exit.into()
     }
 }
@@ -74,7 +74,7 @@ impl io::Write for LogWriter {
 }
 
 /// Returns a progress bar of this length, which is hidden unless stderr is a terminal.
-pub fn bar(length: Option<u64>) -> ProgressBar {
+pub fn terminal_progress_bar(length: Option<u64>) -> ProgressBar {
     let target = match is_ansi_terminal() {
         true => ProgressDrawTarget::term_like_with_hz(Box::<FrameBuffer>::default(), REDRAW_HZ),
         false => ProgressDrawTarget::hidden(),
@@ -142,7 +142,7 @@ pub(crate) fn install_panic_hook() {
         if backtrace.status() == BacktraceStatus::Captured {
             text += &backtrace.to_string();
         }
-        StdStream::Err.push_last(text.as_bytes());
+        StdStream::Err.push_final_message(text.as_bytes());
         // Flush now: a second panic would abort the process immediately.
         output_queue::flush_stderr_briefly();
     }));

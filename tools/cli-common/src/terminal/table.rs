@@ -25,7 +25,7 @@ pub enum RowStyle {
 
 impl RowStyle {
     /// Returns the ANSI SGR parameters for the style, or `None` for the default.
-    fn sgr(self) -> Option<&'static str> {
+    fn ansi_sgr_params(self) -> Option<&'static str> {
         match self {
             Self::Plain => None,
             Self::Good => Some("32"),
@@ -47,7 +47,7 @@ pub fn wants_colour() -> bool {
 #[derive(Debug)]
 pub struct Table {
     /// All columns of the table except the last one.
-    table: comfy_table::Table,
+    leading_columns: comfy_table::Table,
     /// The last column, including its header. It is not padded, because it can hold long values and nothing follows it.
     last_column: Vec<String>,
     styles: Vec<RowStyle>,
@@ -61,28 +61,28 @@ impl Table {
         let mut header: Vec<String> = header.into_iter().map(Into::into).collect();
         assert!(header.len() > 1, "a single column is a list");
         let last_column = header.split_off(header.len() - 1);
-        let mut table = comfy_table::Table::new();
-        table.load_style(presets::NOTHING);
-        table.set_header(header);
-        Self { table, last_column, styles: Vec::new(), is_compact: false }
+        let mut leading_columns = comfy_table::Table::new();
+        leading_columns.load_style(presets::NOTHING);
+        leading_columns.set_header(header);
+        Self { leading_columns, last_column, styles: Vec::new(), is_compact: false }
     }
 
     /// Adds a row. Untrusted text must already be escaped (`sanitize.rs`).
-    pub fn row(&mut self, style: RowStyle, cells: impl Into<Vec<String>>) {
+    pub fn add_row(&mut self, style: RowStyle, cells: impl Into<Vec<String>>) {
         let mut cells = cells.into();
         self.last_column.extend(cells.pop());
-        self.table.add_row(cells);
+        self.leading_columns.add_row(cells);
         self.styles.push(style);
     }
 
     /// Renders the table, right-aligning the columns `numeric_columns`. Uses color if stdout is a terminal.
-    pub fn text(mut self, numeric_columns: impl RangeBounds<usize>) -> String {
+    pub fn render_text(mut self, numeric_columns: impl RangeBounds<usize>) -> String {
         self.render(numeric_columns, wants_colour())
     }
 
     /// Renders the table without color. If the header has more than `width` characters, narrows the gaps between the
     /// columns, and then omits `optional_columns` in their order until it fits. Text in the last column may be longer.
-    pub fn plain_text_within(
+    pub fn render_plain_to_width(
         mut self,
         numeric_columns: Range<usize>,
         width: usize,
@@ -95,7 +95,9 @@ impl Table {
                 return text;
             }
             if std::mem::replace(&mut self.is_compact, true) {
-                let Some(column) = optional_columns.next().and_then(|at| self.table.column_mut(*at)) else {
+                let Some(column) =
+                    optional_columns.next().and_then(|at| self.leading_columns.column_mut(*at))
+                else {
                     return text;
                 };
                 column.set_constraint(ColumnConstraint::Hidden);
@@ -104,7 +106,7 @@ impl Table {
     }
 
     fn render(&mut self, numeric_columns: impl RangeBounds<usize>, in_colour: bool) -> String {
-        for (at, column) in self.table.column_iter_mut().enumerate() {
+        for (at, column) in self.leading_columns.column_iter_mut().enumerate() {
             if at == 0 || self.is_compact {
                 column.set_padding((0, 1));
             }
@@ -112,18 +114,22 @@ impl Table {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
-        if numeric_columns.contains(&self.table.column_count()) {
+        if numeric_columns.contains(&self.leading_columns.column_count()) {
             let width = self.last_column.iter().map(String::len).max().unwrap_or(0);
             self.last_column.iter_mut().for_each(|number| *number = format!("{number:>width$}"));
         }
-        let sgr_codes = std::iter::once(Some(HEADER_SGR)).chain(self.styles.iter().map(|style| style.sgr()));
+        let sgr_codes =
+            std::iter::once(Some(HEADER_SGR)).chain(self.styles.iter().map(|style| style.ansi_sgr_params()));
         let line = |(line, command): (String, Option<&str>)| match command.filter(|_| in_colour) {
             Some(command) => format!("\u{1b}[{command}m{}\u{1b}[0m\n", line.trim_end()),
             None => format!("{}\n", line.trim_end()),
         };
         let gap = if self.is_compact { "" } else { " " };
-        let whole =
-            self.table.lines().zip(&self.last_column).map(|(line, last)| format!("{line}{gap}{last}"));
+        let whole = self
+            .leading_columns
+            .lines()
+            .zip(&self.last_column)
+            .map(|(line, last)| format!("{line}{gap}{last}"));
         whole.zip(sgr_codes).map(line).collect()
     }
 }
@@ -135,8 +141,8 @@ mod tests {
     fn table() -> Table {
         let mut table = Table::new(["name", "next", "state"]);
         let row = |name: &str, next: &str, state: &str| [name.to_owned(), next.to_owned(), state.to_owned()];
-        table.row(RowStyle::Plain, row("a", "7", ""));
-        table.row(RowStyle::Faint, row("longer", "1000", "retired"));
+        table.add_row(RowStyle::Plain, row("a", "7", ""));
+        table.add_row(RowStyle::Faint, row("longer", "1000", "retired"));
         table
     }
 
@@ -153,14 +159,15 @@ longer  1000  retired
     #[test]
     fn numbers_in_the_last_column_are_right_aligned() {
         let mut table = Table::new(["name", "lag"]);
-        table.row(RowStyle::Plain, ["a".to_owned(), "7".to_owned()]);
-        table.row(RowStyle::Plain, ["b".to_owned(), "1000".to_owned()]);
+        table.add_row(RowStyle::Plain, ["a".to_owned(), "7".to_owned()]);
+        table.add_row(RowStyle::Plain, ["b".to_owned(), "1000".to_owned()]);
         assert_eq!(table.render(1..2, false), "name   lag\na        7\nb     1000\n");
     }
 
     #[test]
     fn narrow_table_loses_its_gaps_before_its_optional_columns() {
-        let header = |width| table().plain_text_within(1..2, width, &[1]).lines().next().unwrap().to_owned();
+        let header =
+            |width| table().render_plain_to_width(1..2, width, &[1]).lines().next().unwrap().to_owned();
         assert_eq!([19, 17, 16].map(header), ["name    next  state", "name   next state", "name   state"]);
     }
 

@@ -15,7 +15,7 @@ use axum::{
     http::{StatusCode, Uri, header},
     response::{IntoResponse as _, Response},
 };
-use sequor_cli_common::cluster_status::with_round_trips;
+use sequor_cli_common::cluster_status::extend_by_round_trips;
 use sequor_client::{
     Client,
     protocol::{
@@ -38,7 +38,8 @@ use super::{
 use crate::server::registry::Registry;
 
 /// The TTL is how long a dead gateway stays in the member list.
-const REGISTRY: Registry = Registry { role: "an etcd member", lock: "etcd", ttl: Duration::from_secs(60) };
+const REGISTRY: Registry =
+    Registry { role_description: "an etcd member", lock_name: "etcd", ttl: Duration::from_secs(60) };
 /// Timeout for broker requests in calls that can also be served without the brokers.
 const BROKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// etcd's alarm type for a full disk.
@@ -57,26 +58,26 @@ pub(crate) struct GatewayMember {
 }
 
 /// Derives a 63-bit ID from a name, because some clients parse IDs as signed integers.
-fn id_of(name: &[u8]) -> u64 {
+fn id_from_name(name: &[u8]) -> u64 {
     xxh3_64(name) >> 1
 }
 
 impl GatewayMember {
     /// Registers a gateway that clients reach at `url`. Waits briefly for the registration to complete.
-    pub(crate) async fn join(client: Client, timeline: u64, url: String) -> Arc<Self> {
-        let (cluster, id) = (id_of(&timeline.to_le_bytes()), id_of(url.as_bytes()));
+    pub(crate) async fn register(client: Client, timeline: u64, url: String) -> Arc<Self> {
+        let (cluster, id) = (id_from_name(&timeline.to_le_bytes()), id_from_name(url.as_bytes()));
         let member = Arc::new(Self { client, url, cluster_id: cluster, id, term: AtomicU64::new(1) });
-        tokio::spawn(Arc::clone(&member).follow_term());
-        let joined = REGISTRY.join(member.client.clone(), member.url.clone());
+        tokio::spawn(Arc::clone(&member).track_raft_term());
+        let joined = REGISTRY.register_gateway(member.client.clone(), member.url.clone());
         let _later = timeout(member.broker_timeout(), joined).await;
         member
     }
 
     fn broker_timeout(&self) -> Duration {
-        with_round_trips(&self.client, BROKER_TIMEOUT)
+        extend_by_round_trips(&self.client, BROKER_TIMEOUT)
     }
 
-    async fn follow_term(self: Arc<Self>) {
+    async fn track_raft_term(self: Arc<Self>) {
         let mut health = self.client.health();
         loop {
             if let Ok(report) = self.client.call(GetStatusRequest).await {
@@ -90,7 +91,7 @@ impl GatewayMember {
 
     /// Returns the URLs of all gateways, oldest first. Without a leader, returns only this gateway's URL.
     async fn gateway_urls(&self) -> Vec<String> {
-        let registered = timeout(self.broker_timeout(), REGISTRY.addresses(&self.client)).await;
+        let registered = timeout(self.broker_timeout(), REGISTRY.gateway_addresses(&self.client)).await;
         let mut urls = registered.ok().and_then(std::result::Result::ok).unwrap_or_default();
         if !urls.contains(&self.url) {
             urls.push(self.url.clone());
@@ -99,7 +100,7 @@ impl GatewayMember {
     }
 
     /// Returns the leader's status report, or that of any broker if the leader does not respond.
-    async fn report(&self) -> Result<Box<GetStatusResponse>> {
+    async fn fetch_broker_status(&self) -> Result<Box<GetStatusResponse>> {
         match timeout(self.broker_timeout(), self.client.call(GetStatusRequest)).await {
             Ok(report) => report.or_status(),
             Err(_) => self.client.read(GetStatusRequest, ReadConsistency::Stale).await.or_status(),
@@ -129,11 +130,11 @@ impl GatewayMember {
     }
 }
 
-pub(super) async fn members(ctx: CallContext, _: MemberListRequest) -> Result<MemberListResponse> {
+pub(super) async fn list_members(ctx: CallContext, _: MemberListRequest) -> Result<MemberListResponse> {
     let member = |url: String| {
         let name = url.split_once("://").map_or(&*url, |(_, host)| host).to_owned();
         messages::Member {
-            id: id_of(url.as_bytes()),
+            id: id_from_name(url.as_bytes()),
             name,
             peer_urls: vec![url.clone()],
             client_urls: vec![url],
@@ -141,15 +142,15 @@ pub(super) async fn members(ctx: CallContext, _: MemberListRequest) -> Result<Me
     };
     let mut members: Vec<_> = ctx.member.gateway_urls().await.into_iter().map(member).collect();
     members.sort_by_key(|member| member.id);
-    Ok(MemberListResponse { header: ctx.header(Revision(0)), members })
+    Ok(MemberListResponse { header: ctx.response_header(Revision(0)), members })
 }
 
 pub(super) async fn status(ctx: CallContext, Empty {}: Empty) -> Result<StatusResponse> {
-    let (report, all) = tokio::join!(ctx.member.report(), ctx.member.gateway_urls());
+    let (report, all) = tokio::join!(ctx.member.fetch_broker_status(), ctx.member.gateway_urls());
     let GetStatusResponse { status, health, .. } = *report?;
     let header = match status.leader {
         Some(_) => ctx.current_header().await?,
-        None => ctx.header(
+        None => ctx.response_header(
             ctx.client().read(GetEndRequest::now(), ReadConsistency::Stale).await.or_status()?.revision,
         ),
     };
@@ -164,7 +165,7 @@ pub(super) async fn status(ctx: CallContext, Empty {}: Empty) -> Result<StatusRe
         header,
         version: VERSION.to_owned(),
         db_size,
-        leader: status.leader.map_or(0, |_| id_of(all[0].as_bytes())),
+        leader: status.leader.map_or(0, |_| id_from_name(all[0].as_bytes())),
         raft_index: status.commit,
         raft_term: status.term,
         raft_applied_index: status.applied,
@@ -183,13 +184,13 @@ pub(super) async fn alarms(ctx: CallContext, request: AlarmRequest) -> Result<Al
     if request.action == ACTIVATE {
         return Err(unsupported("the brokers raise alarms automatically"));
     }
-    let is_full = request.action == GET && ctx.member.report().await?.status.exhausted.is_some();
+    let is_full = request.action == GET && ctx.member.fetch_broker_status().await?.status.exhausted.is_some();
     let alarms =
         is_full.then_some(AlarmMember { member_id: ctx.member.id, alarm: NOSPACE }).into_iter().collect();
     Ok(AlarmResponse { header: ctx.current_header().await?, alarms })
 }
 
-pub(super) async fn check(ctx: CallContext) -> Result<HealthCheckResponse> {
+pub(super) async fn check_health(ctx: CallContext) -> Result<HealthCheckResponse> {
     const SERVING: i32 = 1;
     const NOT_SERVING: i32 = 2;
     Ok(HealthCheckResponse {
@@ -221,13 +222,13 @@ pub(super) async fn serve_http_endpoint(ctx: CallContext, uri: &Uri) -> Response
             (code(reason), format!("{}\n", reason.unwrap_or("ok"))).into_response()
         }
         "/livez" => "ok\n".into_response(),
-        _ => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics(member))
+        _ => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], render_metrics(member))
             .into_response(),
     }
 }
 
 /// Renders the gateway's metrics. The brokers export all other metrics.
-fn metrics(member: &GatewayMember) -> String {
+fn render_metrics(member: &GatewayMember) -> String {
     let (stats, has_leader) = (member.client.stats(), member.client.health().borrow().leader.is_some());
     let all = [
         (

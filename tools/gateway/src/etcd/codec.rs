@@ -53,7 +53,7 @@ pub(super) enum WireEncoding {
 
 impl WireEncoding {
     /// Serves a call with one request and one response.
-    pub(super) async fn unary<Q: EtcdMessage, A: EtcdMessage, F>(
+    pub(super) async fn serve_unary<Q: EtcdMessage, A: EtcdMessage, F>(
         self,
         request: Request,
         handle: impl FnOnce(Q) -> F + Send + 'static,
@@ -79,7 +79,7 @@ impl WireEncoding {
     }
 
     /// Serves a bidirectional streaming call.
-    pub(super) async fn stream<Q: EtcdMessage, A: EtcdMessage>(
+    pub(super) async fn serve_stream<Q: EtcdMessage, A: EtcdMessage>(
         self,
         request: Request,
         handle: impl FnOnce(EtcdMessageStream<Q>) -> EtcdMessageStream<A> + Send + 'static,
@@ -177,7 +177,7 @@ async fn serve_grpc_stream<Q: EtcdMessage, A: EtcdMessage>(
 ) -> Response {
     let mut handle = Some(handle);
     let service = tower::service_fn(move |request: tonic::Request<Streaming<Q>>| {
-        let requests = request.into_inner().map_err(too_large).boxed();
+        let requests = request.into_inner().map_err(remap_oversize_status).boxed();
         ready(Ok(tonic::Response::new(handle.take().expect("the service is called once per request")(
             requests,
         ))))
@@ -207,7 +207,7 @@ impl<Q: EtcdMessage, A: EtcdMessage> Codec for Protobuf<Q, A> {
 
 /// Maps tonic's `OutOfRange` for an oversized message to `ResourceExhausted`, because some clients take `OutOfRange` to
 /// mean "compacted".
-fn too_large(status: Status) -> Status {
+fn remap_oversize_status(status: Status) -> Status {
     if status.code() == Code::OutOfRange { Status::resource_exhausted(status.message()) } else { status }
 }
 

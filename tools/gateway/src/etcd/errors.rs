@@ -10,34 +10,34 @@ use crate::server::{error_response::error_chain, watch_limit::TooManyWatches};
 
 pub(super) type Result<T> = std::result::Result<T, Status>;
 
-pub(super) fn error(code: Code, text: &str) -> Status {
+pub(super) fn etcd_status(code: Code, text: &str) -> Status {
     Status::new(code, format!("etcdserver: {text}"))
 }
 
-pub(super) fn invalid(text: &str) -> Status {
-    error(Code::InvalidArgument, text)
+pub(super) fn invalid_argument(text: &str) -> Status {
+    etcd_status(Code::InvalidArgument, text)
 }
 
-pub(super) fn compacted() -> Status {
-    error(Code::OutOfRange, "mvcc: required revision has been compacted")
+pub(super) fn revision_compacted() -> Status {
+    etcd_status(Code::OutOfRange, "mvcc: required revision has been compacted")
 }
 
-pub(super) fn no_lease() -> Status {
-    error(Code::NotFound, "requested lease not found")
+pub(super) fn lease_not_found() -> Status {
+    etcd_status(Code::NotFound, "requested lease not found")
 }
 
 pub(super) fn no_leader() -> Status {
-    error(Code::Unavailable, "no leader")
+    etcd_status(Code::Unavailable, "no leader")
 }
 
 /// The request timed out. A write may still have been applied.
 pub(super) fn timed_out() -> Status {
-    error(Code::Unavailable, "request timed out")
+    etcd_status(Code::Unavailable, "request timed out")
 }
 
 /// The leader was lost while a write was in flight. The write may be committed.
 pub(super) fn leader_lost() -> Status {
-    error(Code::Unavailable, "request timed out, possibly due to previous leader failure")
+    etcd_status(Code::Unavailable, "request timed out, possibly due to previous leader failure")
 }
 
 /// Returns the error for an etcd feature that sequor provides differently, with a hint at the alternative.
@@ -58,29 +58,31 @@ pub(super) fn to_status(failure: impl Into<KvError>) -> Status {
 /// Converts a broker's rejection into the status that an etcd client expects.
 pub(super) fn rejection_to_status(rejection: &Rejection) -> Status {
     let status = match rejection {
-        Rejection::Compacted { .. } => return compacted(),
+        Rejection::Compacted { .. } => return revision_compacted(),
         Rejection::FutureRevision { .. } => {
-            return error(Code::OutOfRange, "mvcc: required revision is a future revision");
+            return etcd_status(Code::OutOfRange, "mvcc: required revision is a future revision");
         }
-        Rejection::NoSuchLease { .. } => return no_lease(),
-        Rejection::LeaseExists { .. } => return error(Code::FailedPrecondition, "lease already exists"),
-        Rejection::DuplicateKey { .. } => return invalid("duplicate key given in txn request"),
+        Rejection::NoSuchLease { .. } => return lease_not_found(),
+        Rejection::LeaseExists { .. } => {
+            return etcd_status(Code::FailedPrecondition, "lease already exists");
+        }
+        Rejection::DuplicateKey { .. } => return invalid_argument("duplicate key given in txn request"),
         Rejection::TooLarge {
             what: InvalidRequestPart::Transaction | InvalidRequestPart::Batch | InvalidRequestPart::Body,
             ..
-        } => invalid("request is too large"),
+        } => invalid_argument("request is too large"),
         // etcd does not have these limits, so no client depends on their text.
         Rejection::TooLarge { .. } | Rejection::ResponseTooLarge { .. } => {
             Status::invalid_argument(format!("sequor: {rejection}"))
         }
         Rejection::TooMany { .. } => Status::resource_exhausted(format!("sequor: {rejection}")),
         Rejection::PermissionDenied { .. } | Rejection::CannotImpersonateAdmin { .. } => {
-            error(Code::PermissionDenied, "permission denied")
+            etcd_status(Code::PermissionDenied, "permission denied")
         }
         Rejection::StorageQuotaExceeded { .. } | Rejection::ResourceExhausted { .. } => {
-            error(Code::ResourceExhausted, "mvcc: database space exceeded")
+            etcd_status(Code::ResourceExhausted, "mvcc: database space exceeded")
         }
-        Rejection::QuotaExceeded { .. } => error(Code::ResourceExhausted, "too many requests"),
+        Rejection::QuotaExceeded { .. } => etcd_status(Code::ResourceExhausted, "too many requests"),
         Rejection::Internal { .. } => Status::internal(format!("sequor: {rejection}")),
         // etcd has no equivalent error.
         _ => return Status::failed_precondition(format!("sequor: {rejection}")),

@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 use super::{
     CallContext,
     codec::EtcdMessageStream,
-    errors::{Result, StatusResultExt as _, error, no_lease},
+    errors::{Result, StatusResultExt as _, etcd_status, lease_not_found},
     messages::{Empty, HeaderResponse, LeaseGrantRequest, LeaseLeasesResponse, LeaseRequest, LeaseResponse},
 };
 
@@ -47,7 +47,7 @@ pub(super) fn to_session_id(id: i64) -> ProducerId {
 
 pub(super) async fn grant(ctx: CallContext, request: LeaseGrantRequest) -> Result<LeaseResponse> {
     if request.ttl > TTL_MAX {
-        return Err(error(Code::OutOfRange, "too large lease TTL"));
+        return Err(etcd_status(Code::OutOfRange, "too large lease TTL"));
     }
     if !(0..ASSIGNED_BASE).contains(&request.id) {
         return Err(Status::invalid_argument(format!(
@@ -66,39 +66,39 @@ pub(super) async fn grant(ctx: CallContext, request: LeaseGrantRequest) -> Resul
     let (opened, header) = tokio::join!(open, ctx.current_header());
     Ok(LeaseResponse {
         id: to_lease_id(opened.or_status()?.id),
-        ttl: seconds(ttl_ms),
+        ttl: ms_to_seconds(ttl_ms),
         header: header?,
         ..LeaseResponse::default()
     })
 }
 
-fn seconds(ms: u64) -> i64 {
+fn ms_to_seconds(ms: u64) -> i64 {
     (ms / 1000).cast_signed()
 }
 
 /// Looks up an unexpired lease, with one page of its keys starting at `keys_from`. Sessions of producers and of
 /// `sequor lock` do not count as leases.
-async fn find(ctx: &CallContext, id: i64, keys_from: Option<Bytes>) -> Result<Option<LeaseInfo>> {
+async fn find_lease(ctx: &CallContext, id: i64, keys_from: Option<Bytes>) -> Result<Option<LeaseInfo>> {
     let keys = if keys_from.is_some() { u32::MAX } else { 0 };
     let page = ctx.client().call(ListLeasesRequest {
         keys,
-        ..ListLeasesRequest::one(to_session_id(id), keys_from.unwrap_or_default())
+        ..ListLeasesRequest::for_session(to_session_id(id), keys_from.unwrap_or_default())
     });
     Ok(page
         .await
         .or_status()?
-        .only(to_session_id(id))
+        .into_lease_info(to_session_id(id))
         .ok()
         .filter(|lease| lease.purpose == SessionPurpose::Lease))
 }
 
-pub(super) async fn find_existing(ctx: &CallContext, id: i64) -> Result<LeaseInfo> {
-    find(ctx, id, None).await?.ok_or_else(no_lease)
+pub(super) async fn find_existing_lease(ctx: &CallContext, id: i64) -> Result<LeaseInfo> {
+    find_lease(ctx, id, None).await?.ok_or_else(lease_not_found)
 }
 
 pub(super) async fn revoke(ctx: CallContext, request: LeaseRequest) -> Result<HeaderResponse> {
-    let lease = find_existing(&ctx, request.id).await?;
-    ctx.client().revoke(lease.session.into()).await.or_status()?;
+    let lease = find_existing_lease(&ctx, request.id).await?;
+    ctx.client().leases().revoke(lease.session.into()).await.or_status()?;
     Ok(HeaderResponse { header: ctx.current_header().await? })
 }
 
@@ -113,7 +113,8 @@ pub(super) fn keep_alive(
             let (alive, header) = tokio::join!(renewal, ctx.current_header());
             // A TTL of 0 means that the lease has expired. Clients rely on the reported seconds, so round down, but not
             // to 0.
-            let ttl = alive.or_status()?.ttls_ms.first().map_or(0, |ms| seconds(*ms).max((*ms > 0).into()));
+            let ttl =
+                alive.or_status()?.ttls_ms.first().map_or(0, |ms| ms_to_seconds(*ms).max((*ms > 0).into()));
             Ok(LeaseResponse { header: header?, id, ttl, ..LeaseResponse::default() })
         }
     };
@@ -124,15 +125,16 @@ pub(super) async fn time_to_live(
     ctx: CallContext,
     LeaseRequest { id, keys }: LeaseRequest,
 ) -> Result<LeaseResponse> {
-    let (mut found, header) = tokio::try_join!(find(&ctx, id, keys.then(Bytes::new)), ctx.current_header())?;
+    let (mut found, header) =
+        tokio::try_join!(find_lease(&ctx, id, keys.then(Bytes::new)), ctx.current_header())?;
     let mut all = Vec::new();
     while let Some(lease) = found {
         all.extend(lease.keys);
         if lease.next.is_none() {
-            let (ttl, granted_ttl) = (seconds(lease.remaining_ms), seconds(lease.ttl_ms));
+            let (ttl, granted_ttl) = (ms_to_seconds(lease.remaining_ms), ms_to_seconds(lease.ttl_ms));
             return Ok(LeaseResponse { header, id, ttl, granted_ttl, keys: all });
         }
-        found = find(&ctx, id, lease.next).await?;
+        found = find_lease(&ctx, id, lease.next).await?;
     }
     Ok(LeaseResponse { header, id, ttl: -1, ..LeaseResponse::default() })
 }

@@ -47,8 +47,12 @@ fn queue_range_request(name: &[u8], sort_order: i32) -> RangeRequest {
     RangeRequest { key, range_end, sort_order, sort_target: CREATE, limit: 1, ..RangeRequest::default() }
 }
 
-fn created_at_compare(key: &Bytes, created: i64) -> Compare {
-    Compare::Created(range::keys(key, &Bytes::new()), CompareOp::Equal, Revision(created.cast_unsigned()))
+fn create_revision_compare(key: &Bytes, created: i64) -> Compare {
+    Compare::Created(
+        range::to_key_range(key, &Bytes::new()),
+        CompareOp::Equal,
+        Revision(created.cast_unsigned()),
+    )
 }
 
 /// A caller's key in a lock or election queue. If the call is cancelled while it is still waiting, the key is deleted.
@@ -63,7 +67,7 @@ impl Drop for LockWaiterKey {
         if self.is_waiting {
             let (kv, LeaderKey { key, rev, .. }) = (self.ctx.kv.clone(), &self.leader);
             let leave = Transaction::new()
-                .when(created_at_compare(key, *rev))
+                .when(create_revision_compare(key, *rev))
                 .then(Op::delete(KeyRange::One(key.clone())));
             // If the delete fails, the key is removed when its lease expires.
             tokio::spawn(async move { kv.transact(leave).await });
@@ -73,7 +77,7 @@ impl Drop for LockWaiterKey {
 
 /// Joins a lock or election queue, or finds the key that the lease already has in it. Only an election candidate
 /// updates the value of an existing key.
-async fn join(
+async fn join_queue(
     ctx: CallContext,
     QueueRequest { name, mut lease, value }: QueueRequest,
     is_candidate: bool,
@@ -96,14 +100,14 @@ async fn join(
 }
 
 /// Joins a queue and waits until the caller's key is the oldest.
-async fn wait(
+async fn join_and_wait_for_turn(
     ctx: CallContext,
     request: QueueRequest,
     is_candidate: bool,
 ) -> Result<(Option<Header>, LeaderKey)> {
     // Join in a separate task, which runs to completion even if the call is cancelled. Dropping its result then deletes
     // the caller's key from the queue.
-    let joined = tokio::spawn(join(ctx.clone(), request, is_candidate)).await;
+    let joined = tokio::spawn(join_queue(ctx.clone(), request, is_candidate)).await;
     let mut entry =
         joined.map_err(|error| Status::internal(error.to_string()))?.map_err(to_unknown_status)?;
     let LeaderKey { name, key, rev, .. } = &entry.leader;
@@ -143,7 +147,7 @@ async fn wait(
 }
 
 pub(super) async fn lock(ctx: CallContext, request: QueueRequest) -> Result<LockResponse> {
-    let (header, LeaderKey { key, .. }) = wait(ctx, request, false).await?;
+    let (header, LeaderKey { key, .. }) = join_and_wait_for_turn(ctx, request, false).await?;
     Ok(LockResponse { header, key })
 }
 
@@ -155,7 +159,7 @@ pub(super) async fn unlock(ctx: CallContext, UnlockRequest { key }: UnlockReques
 }
 
 pub(super) async fn campaign(ctx: CallContext, request: QueueRequest) -> Result<CampaignResponse> {
-    let (header, leader) = wait(ctx, request, true).await?;
+    let (header, leader) = join_and_wait_for_turn(ctx, request, true).await?;
     Ok(CampaignResponse { header, leader: Some(leader) })
 }
 
@@ -169,7 +173,7 @@ pub(super) async fn proclaim(
 ) -> Result<HeaderResponse> {
     let LeaderKey { key, rev, lease, .. } = required_leader_key(leader)?;
     let (own, put) = (
-        created_at_compare(&key, rev),
+        create_revision_compare(&key, rev),
         EtcdOp::put(PutRequest { key, value, lease, ..PutRequest::default() }).map_err(to_unknown_status)?,
     );
     let response = txn::transact(&ctx, vec![own], vec![put], Vec::new()).await.map_err(to_unknown_status)?;
@@ -185,9 +189,10 @@ pub(super) async fn resign(
     ProclaimRequest { leader, .. }: ProclaimRequest,
 ) -> Result<HeaderResponse> {
     let LeaderKey { key, rev, .. } = required_leader_key(leader)?;
-    let delete = EtcdOp::Delete(range::required_keys(&key, &Bytes::new()).map_err(to_unknown_status)?, false);
+    let delete =
+        EtcdOp::Delete(range::to_required_key_range(&key, &Bytes::new()).map_err(to_unknown_status)?, false);
     Ok(HeaderResponse {
-        header: txn::transact(&ctx, vec![created_at_compare(&key, rev)], vec![delete], Vec::new())
+        header: txn::transact(&ctx, vec![create_revision_compare(&key, rev)], vec![delete], Vec::new())
             .await?
             .header,
     })
@@ -205,13 +210,16 @@ pub(super) fn observe(ctx: CallContext, request: QueueRequest) -> EtcdMessageStr
     let observed = async move {
         let _permit = ctx.watches.acquire()?;
         let RangeRequest { key, range_end, .. } = queue_range_request(&request.name, ASCEND);
-        let watcher =
-            ctx.kv.watch(WatchQuery::new(range::keys(&key, &range_end)).with_snapshot()).await.or_status()?;
+        let watcher = ctx
+            .kv
+            .watch(WatchQuery::new(range::to_key_range(&key, &range_end)).with_snapshot())
+            .await
+            .or_status()?;
         let observer = ElectionObserver {
             ctx,
             watcher,
             _permit,
-            queue: BTreeMap::new(),
+            candidate_keys: BTreeMap::new(),
             last_change: None,
             last_sent: Revision(0),
         };
@@ -225,7 +233,7 @@ struct ElectionObserver {
     ctx: CallContext,
     watcher: Watcher,
     _permit: OwnedSemaphorePermit,
-    queue: BTreeMap<Bytes, protocol::KeyValue>,
+    candidate_keys: BTreeMap<Bytes, protocol::KeyValue>,
     /// The revision of the last change. `None` while a snapshot is being received.
     last_change: Option<Revision>,
     /// The revision of the value that was last sent to the client.
@@ -244,24 +252,24 @@ impl ElectionObserver {
                 }
                 WatchEvent::Reset => None,
             };
-            let first = self.queue.values().min_by_key(|item| item.created);
+            let first = self.candidate_keys.values().min_by_key(|item| item.created);
             let update =
                 complete_revision.zip(first.filter(|first| first.modified != self.last_sent).cloned());
             match event {
-                WatchEvent::Reset => (self.queue, self.last_change) = Default::default(),
+                WatchEvent::Reset => (self.candidate_keys, self.last_change) = Default::default(),
                 WatchEvent::Progress(until) => self.last_change = Some(until),
                 WatchEvent::Changed(changed) => {
                     self.last_change = self.last_change.map(|_| changed.current.modified);
                     match changed.current.version {
-                        0 => self.queue.remove(&changed.current.key),
-                        _ => self.queue.insert(changed.current.key.clone(), changed.current),
+                        0 => self.candidate_keys.remove(&changed.current.key),
+                        _ => self.candidate_keys.insert(changed.current.key.clone(), changed.current),
                     };
                 }
             }
             if let Some((revision, leader)) = update {
                 self.last_sent = leader.modified;
                 return Ok(LeaderResponse {
-                    header: self.ctx.header(revision),
+                    header: self.ctx.response_header(revision),
                     kv: Some(to_etcd_key_value(leader)),
                 });
             }

@@ -43,7 +43,9 @@ use tonic::{Code, Status};
 use self::{
     cluster::GatewayMember,
     codec::{EtcdMessage, EtcdMessageStream, WireEncoding},
-    errors::{Result, StatusResultExt as _, error, invalid, leader_lost, no_leader, unsupported},
+    errors::{
+        Result, StatusResultExt as _, etcd_status, invalid_argument, leader_lost, no_leader, unsupported,
+    },
     messages::{AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, Empty, Header},
     range_counts::RangeCounts,
     watch::SharedWatches,
@@ -107,7 +109,7 @@ pub(crate) struct EtcdApi {
 impl EtcdApi {
     /// Registers this gateway as the etcd member at `url`.
     pub(crate) async fn start(client: Client, timeline: u64, url: String) -> Self {
-        Self { member: GatewayMember::join(client, timeline, url).await, users: PerUser::default() }
+        Self { member: GatewayMember::register(client, timeline, url).await, users: PerUser::default() }
     }
 }
 
@@ -171,10 +173,13 @@ impl EtcdCall {
             _ if request.method() != Method::POST => {
                 encoding.error_response(Status::unimplemented("Method Not Allowed"))
             }
-            "Health/Check" => Box::pin(encoding.unary(request, |Empty {}| cluster::check(own))).await,
+            "Health/Check" => {
+                Box::pin(encoding.serve_unary(request, |Empty {}| cluster::check_health(own))).await
+            }
             "Auth/Authenticate" => {
                 let (auth, peer) = (auth.clone(), peer.clone());
-                Box::pin(encoding.unary(request, |message| authenticate(own, auth, peer, message))).await
+                Box::pin(encoding.serve_unary(request, |message| authenticate(own, auth, peer, message)))
+                    .await
             }
             name => match caller_context(own, gateway, api, peer, request.headers()).await {
                 Ok(ctx) => {
@@ -204,8 +209,8 @@ async fn caller_context(
     let caller = match token.and_then(|token| token.to_str().ok()) {
         Some(token) => auth
             .find_principal(token.strip_prefix("Bearer ").unwrap_or(token))
-            .ok_or_else(|| error(Code::Unauthenticated, "invalid auth token"))?,
-        None => peer.certified_user(headers).ok_or_else(|| invalid("user name is empty"))?,
+            .ok_or_else(|| etcd_status(Code::Unauthenticated, "invalid auth token"))?,
+        None => peer.certified_user(headers).ok_or_else(|| invalid_argument("user name is empty"))?,
     };
     let user = Box::pin(gateway.user(Some(caller))).await.map_err(|_| no_leader())?;
     Ok(CallContext { kv: user.kv.clone(), watches: user.watches.clone(), user: api.users.get(&user), ..own })
@@ -220,10 +225,10 @@ async fn authenticate(
     message: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {
     if !auth.is_required() {
-        return Err(error(Code::FailedPrecondition, "authentication is not enabled"));
+        return Err(etcd_status(Code::FailedPrecondition, "authentication is not enabled"));
     }
     if auth.find_principal(&message.password).is_none_or(|owner| *owner.0 != message.name) {
-        return Err(invalid("authentication failed, invalid user ID or password"));
+        return Err(invalid_argument("authentication failed, invalid user ID or password"));
     }
     peer.mark_authenticated();
     Ok(AuthenticateResponse { header: own.current_header().await?, token: message.password })
@@ -266,7 +271,7 @@ impl CallContext {
     }
 
     /// Returns the header of a response. The revision must be committed, because new watches start after it.
-    fn header(&self, revision: Revision) -> Option<Header> {
+    fn response_header(&self, revision: Revision) -> Option<Header> {
         self.observe_revision(revision);
         let (member, revision) = (&self.member, revision.0.cast_signed());
         let raft_term = member.term.load(Ordering::Relaxed);
@@ -275,7 +280,7 @@ impl CallContext {
 
     /// Returns a header with the current revision, for broker responses that carry no revision.
     async fn current_header(&self) -> Result<Option<Header>> {
-        Ok(self.header(self.kv.revision().await.or_status()?.0))
+        Ok(self.response_header(self.kv.revision().await.or_status()?.0))
     }
 
     /// Completes once the cluster has had no leader for `LEADERLESS_TIMEOUT`. Never completes unless the call requires
@@ -305,31 +310,31 @@ struct AuthenticatedCall {
 impl AuthenticatedCall {
     async fn dispatch(self, name: &str, is_auth_enabled: bool) -> Response {
         let hint = match name {
-            "KV/Range" => return self.unary(range::range).await,
-            "KV/RangeStream" => return self.server_stream(range::stream).await,
-            "KV/Put" => return self.write(txn::put).await,
-            "KV/DeleteRange" => return self.write(txn::delete).await,
-            "KV/Txn" => return self.write(txn::txn).await,
-            "KV/Compact" => return self.write(range::compact).await,
-            "Watch/Watch" => return self.stream(watch::serve).await,
-            "Lease/LeaseGrant" => return self.write(lease::grant).await,
-            "Lease/LeaseRevoke" => return self.write(lease::revoke).await,
-            "Lease/LeaseKeepAlive" => return self.stream(lease::keep_alive).await,
-            "Lease/LeaseTimeToLive" => return self.unary(lease::time_to_live).await,
-            "Lease/LeaseLeases" => return self.unary(lease::list).await,
-            "Lock/Lock" => return self.unary(lock_and_election::lock).await,
-            "Lock/Unlock" => return self.write(lock_and_election::unlock).await,
-            "Election/Campaign" => return self.unary(lock_and_election::campaign).await,
-            "Election/Proclaim" => return self.write(lock_and_election::proclaim).await,
-            "Election/Resign" => return self.write(lock_and_election::resign).await,
-            "Election/Leader" => return self.unary(lock_and_election::leader).await,
-            "Election/Observe" => return self.server_stream(lock_and_election::observe).await,
-            "Cluster/MemberList" => return self.unary(cluster::members).await,
-            "Maintenance/Status" => return self.unary(cluster::status).await,
-            "Maintenance/Alarm" => return self.unary(cluster::alarms).await,
-            "Maintenance/Hash" | "Maintenance/HashKV" => return self.unary(range::hash).await,
+            "KV/Range" => return self.serve_unary(range::range).await,
+            "KV/RangeStream" => return self.serve_server_stream(range::range_stream).await,
+            "KV/Put" => return self.serve_unary_write(txn::put).await,
+            "KV/DeleteRange" => return self.serve_unary_write(txn::delete).await,
+            "KV/Txn" => return self.serve_unary_write(txn::txn).await,
+            "KV/Compact" => return self.serve_unary_write(range::compact).await,
+            "Watch/Watch" => return self.serve_bidi_stream(watch::serve).await,
+            "Lease/LeaseGrant" => return self.serve_unary_write(lease::grant).await,
+            "Lease/LeaseRevoke" => return self.serve_unary_write(lease::revoke).await,
+            "Lease/LeaseKeepAlive" => return self.serve_bidi_stream(lease::keep_alive).await,
+            "Lease/LeaseTimeToLive" => return self.serve_unary(lease::time_to_live).await,
+            "Lease/LeaseLeases" => return self.serve_unary(lease::list).await,
+            "Lock/Lock" => return self.serve_unary(lock_and_election::lock).await,
+            "Lock/Unlock" => return self.serve_unary_write(lock_and_election::unlock).await,
+            "Election/Campaign" => return self.serve_unary(lock_and_election::campaign).await,
+            "Election/Proclaim" => return self.serve_unary_write(lock_and_election::proclaim).await,
+            "Election/Resign" => return self.serve_unary_write(lock_and_election::resign).await,
+            "Election/Leader" => return self.serve_unary(lock_and_election::leader).await,
+            "Election/Observe" => return self.serve_server_stream(lock_and_election::observe).await,
+            "Cluster/MemberList" => return self.serve_unary(cluster::list_members).await,
+            "Maintenance/Status" => return self.serve_unary(cluster::status).await,
+            "Maintenance/Alarm" => return self.serve_unary(cluster::alarms).await,
+            "Maintenance/Hash" | "Maintenance/HashKV" => return self.serve_unary(range::hash_kv).await,
             // Defragment is a no-op, because the brokers reclaim memory and disk space automatically.
-            "Maintenance/Defragment" => return self.unary(async |_, Empty {}| Ok(Empty {})).await,
+            "Maintenance/Defragment" => return self.serve_unary(async |_, Empty {}| Ok(Empty {})).await,
             "Auth/AuthStatus" => {
                 let status = move |ctx: CallContext, Empty {}| async move {
                     Ok(AuthStatusResponse {
@@ -338,7 +343,7 @@ impl AuthenticatedCall {
                         auth_revision: 1,
                     })
                 };
-                return self.unary(status).await;
+                return self.serve_unary(status).await;
             }
             "Maintenance/Snapshot" => "use `sequor backup` to back up the cluster",
             "Maintenance/MoveLeader" => "use `sequor member transfer` to transfer leadership",
@@ -355,12 +360,12 @@ impl AuthenticatedCall {
     }
 
     /// Serves a unary call. The future is boxed so that the futures of all calls are not as large as the largest one.
-    fn unary<Q: EtcdMessage, A: EtcdMessage, F: Future<Output = Result<A>> + Send + 'static>(
+    fn serve_unary<Q: EtcdMessage, A: EtcdMessage, F: Future<Output = Result<A>> + Send + 'static>(
         self,
         handle: impl FnOnce(CallContext, Q) -> F + Send + 'static,
     ) -> impl Future<Output = Response> {
         let Self { ctx, encoding, request } = self;
-        Box::pin(encoding.unary(request, |message| async {
+        Box::pin(encoding.serve_unary(request, |message| async {
             let leaderless = ctx.wait_until_leaderless();
             tokio::select! {
                 biased;
@@ -370,15 +375,15 @@ impl AuthenticatedCall {
         }))
     }
 
-    /// Like [`AuthenticatedCall::unary`], for a write. Starts the write only once the cluster has a leader: a "no
+    /// Like [`AuthenticatedCall::serve_unary`], for a write. Starts the write only once the cluster has a leader: a "no
     /// leader" error tells the etcd client that nothing was written, but a write cannot be withdrawn once the client
     /// library has accepted it.
-    fn write<Q: EtcdMessage, A: EtcdMessage, F: Future<Output = Result<A>> + Send + 'static>(
+    fn serve_unary_write<Q: EtcdMessage, A: EtcdMessage, F: Future<Output = Result<A>> + Send + 'static>(
         self,
         handle: impl FnOnce(CallContext, Q) -> F + Send + 'static,
     ) -> impl Future<Output = Response> {
         let Self { ctx, encoding, request } = self;
-        Box::pin(encoding.unary(request, |message| async {
+        Box::pin(encoding.serve_unary(request, |message| async {
             if ctx.needs_leader && ctx.client().health().borrow().leader.is_none() {
                 tokio::select! {
                     header = ctx.current_header() => header?,
@@ -394,12 +399,12 @@ impl AuthenticatedCall {
         }))
     }
 
-    fn stream<Q: EtcdMessage, A: EtcdMessage>(
+    fn serve_bidi_stream<Q: EtcdMessage, A: EtcdMessage>(
         self,
         handle: impl FnOnce(CallContext, EtcdMessageStream<Q>) -> EtcdMessageStream<A> + Send + 'static,
     ) -> impl Future<Output = Response> {
         let Self { ctx, encoding, request } = self;
-        Box::pin(encoding.stream(request, |requests| {
+        Box::pin(encoding.serve_stream(request, |requests| {
             // `None` marks the end of the stream.
             let leaderless = stream::once(ctx.wait_until_leaderless())
                 .flat_map(|status| stream::iter([Some(Err(status)), None]));
@@ -411,11 +416,11 @@ impl AuthenticatedCall {
     }
 
     /// Serves a server-streaming call: one request, many responses.
-    fn server_stream<Q: EtcdMessage, A: EtcdMessage>(
+    fn serve_server_stream<Q: EtcdMessage, A: EtcdMessage>(
         self,
         handle: fn(CallContext, Q) -> EtcdMessageStream<A>,
     ) -> impl Future<Output = Response> {
-        self.stream(move |ctx, requests| {
+        self.serve_bidi_stream(move |ctx, requests| {
             requests.take(1).map_ok(move |message| handle(ctx.clone(), message)).try_flatten().boxed()
         })
     }

@@ -17,12 +17,12 @@ use xxhash_rust::xxh3::Xxh3;
 use super::{
     CallContext,
     codec::EtcdMessageStream,
-    errors::{Result, StatusResultExt as _, compacted, invalid},
+    errors::{Result, StatusResultExt as _, invalid_argument, revision_compacted},
     lease,
     messages::{
         AtRevision, HashResponse, HeaderResponse, KeyValue, RangeRequest, RangeResponse, RangeStreamResponse,
     },
-    range_counts::count,
+    range_counts::count_matching_keys,
 };
 
 /// etcd's `sort_order` value `NONE`. The next two constants are its other values.
@@ -38,7 +38,7 @@ const VALUE: i32 = 4;
 
 /// Converts etcd's `key` and `range_end` to a key range. Keys that start with byte 0 are internal to sequor and always
 /// excluded.
-pub(super) fn keys(key: &Bytes, end: &Bytes) -> KeyRange {
+pub(super) fn to_key_range(key: &Bytes, end: &Bytes) -> KeyRange {
     let from = key.max(&Bytes::from_static(&[1])).clone();
     match &end[..] {
         [] if from == key => KeyRange::One(from),
@@ -48,12 +48,12 @@ pub(super) fn keys(key: &Bytes, end: &Bytes) -> KeyRange {
 }
 
 /// Like `keys`, but rejects an empty `key`.
-pub(super) fn required_keys(key: &Bytes, end: &Bytes) -> Result<KeyRange> {
-    if key.is_empty() { Err(invalid("key is not provided")) } else { Ok(keys(key, end)) }
+pub(super) fn to_required_key_range(key: &Bytes, end: &Bytes) -> Result<KeyRange> {
+    if key.is_empty() { Err(invalid_argument("key is not provided")) } else { Ok(to_key_range(key, end)) }
 }
 
 /// Converts a revision from a request. `None` means the latest revision.
-pub(super) fn revision(named: i64) -> Option<Revision> {
+pub(super) fn to_optional_revision(named: i64) -> Option<Revision> {
     (named > 0).then(|| Revision(named.cast_unsigned()))
 }
 
@@ -95,12 +95,12 @@ impl RangePlan<'_> {
     pub(super) fn query(&self) -> Result<RangeQuery> {
         if !(UNSORTED..=DESCEND).contains(&self.0.sort_order) || !(KEY..=VALUE).contains(&self.0.sort_target)
         {
-            return Err(invalid("invalid sort option"));
+            return Err(invalid_argument("invalid sort option"));
         }
         let limit = if self.0.count_only { Some(1) } else { self.limit().filter(|_| self.can_push_down()) };
         Ok(RangeQuery {
-            keys: required_keys(&self.0.key, &self.0.range_end)?,
-            at: revision(self.0.revision),
+            keys: to_required_key_range(&self.0.key, &self.0.range_end)?,
+            at: to_optional_revision(self.0.revision),
             limit: limit.and_then(|limit| u32::try_from(limit).ok()).unwrap_or(0),
             descending: self.can_push_down() && self.0.sort_order == DESCEND,
             values: !self.0.count_only && (!self.0.keys_only || self.0.sort_target == VALUE),
@@ -156,7 +156,7 @@ impl RangePlan<'_> {
 
 pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<RangeResponse> {
     let (kv, query) = (RangePlan(&request).reader(&ctx), RangePlan(&request).query()?);
-    let known_count = ctx.user.range_counts.recall(&kv, &query).await;
+    let known_count = ctx.user.range_counts.cached_count(&kv, &query).await;
     let query = RangeQuery { count: query.count && known_count.is_none(), ..query };
     let mut backoff = CasBackoff::new(ctx.client());
     let read = loop {
@@ -172,17 +172,20 @@ pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<Ran
     };
     let count = match known_count {
         Some(count) => count,
-        None => count(&kv, &query, &read, read.page.items.len()).await?,
+        None => count_matching_keys(&kv, &query, &read, read.page.items.len()).await?,
     };
-    ctx.user.range_counts.remember(&query, &read, count);
+    ctx.user.range_counts.cache_remaining_count(&query, &read, count);
     Ok(RangeResponse {
-        header: ctx.header(read.revision),
+        header: ctx.response_header(read.revision),
         ..RangePlan(&request).build_response(read.page.items, count)
     })
 }
 
 /// Implements `KV/RangeStream`: returns a range in chunks. The last chunk carries the header, the count and `more`.
-pub(super) fn stream(ctx: CallContext, request: RangeRequest) -> EtcdMessageStream<RangeStreamResponse> {
+pub(super) fn range_stream(
+    ctx: CallContext,
+    request: RangeRequest,
+) -> EtcdMessageStream<RangeStreamResponse> {
     let request = RangeRequest {
         sort_target: if request.sort_order == UNSORTED { KEY } else { request.sort_target },
         ..request
@@ -216,9 +219,9 @@ pub(super) fn stream(ctx: CallContext, request: RangeRequest) -> EtcdMessageStre
                 }
             } else {
                 page.page.count = counted;
-                let count = count(&kv, &query, &page, sent).await?;
+                let count = count_matching_keys(&kv, &query, &page, sent).await?;
                 RangeResponse {
-                    header: ctx.header(revision),
+                    header: ctx.response_header(revision),
                     ..RangePlan(&request).build_response(page.page.items, count)
                 }
             };
@@ -235,10 +238,11 @@ pub(super) async fn oldest_revision(ctx: &CallContext) -> Result<Revision> {
 }
 
 pub(super) async fn compact(ctx: CallContext, request: AtRevision) -> Result<HeaderResponse> {
-    let (requested, oldest) = (revision(request.revision).unwrap_or_default(), oldest_revision(&ctx).await?);
+    let (requested, oldest) =
+        (to_optional_revision(request.revision).unwrap_or_default(), oldest_revision(&ctx).await?);
     // Before the first compaction, the oldest revision is 1 (the empty state), so that value does not mean "compacted".
     if requested <= oldest && oldest > Revision(1) {
-        return Err(compacted());
+        return Err(revision_compacted());
     }
     ctx.kv.compact(requested).await.or_status()?;
     Ok(HeaderResponse { header: ctx.current_header().await? })
@@ -246,9 +250,9 @@ pub(super) async fn compact(ctx: CallContext, request: AtRevision) -> Result<Hea
 
 /// Returns a hash of all keys at a revision. All gateways of a cluster return the same hash, but it differs from the
 /// one etcd would compute.
-pub(super) async fn hash(ctx: CallContext, request: AtRevision) -> Result<HashResponse> {
+pub(super) async fn hash_kv(ctx: CallContext, request: AtRevision) -> Result<HashResponse> {
     let newest = ctx.kv.revision().await.or_status()?.0;
-    let (at, mut hash) = (revision(request.revision).unwrap_or(newest), Xxh3::new());
+    let (at, mut hash) = (to_optional_revision(request.revision).unwrap_or(newest), Xxh3::new());
     let mut next = Some(RangeQuery::new(KeyRange::all()).at(at));
     while let Some(query) = next {
         let page = ctx.kv.range(query.clone()).await.or_status()?;
@@ -260,7 +264,7 @@ pub(super) async fn hash(ctx: CallContext, request: AtRevision) -> Result<HashRe
     let (compact_revision, hash_revision) =
         (oldest_revision(&ctx).await?.0.cast_signed(), at.0.cast_signed());
     Ok(HashResponse {
-        header: ctx.header(newest),
+        header: ctx.response_header(newest),
         hash: hash.digest() as u32,
         compact_revision,
         hash_revision,

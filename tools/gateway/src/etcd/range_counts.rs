@@ -24,7 +24,7 @@ const COUNTS_MAX: usize = 128;
 #[derive(Debug)]
 struct RangeCount {
     keys: KeyRange,
-    at: Revision,
+    revision: Revision,
     count: u64,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct RangeCounts(Mutex<VecDeque<RangeCount>>);
 
 impl RangeCounts {
     /// Remembers how many keys remain after a page of a range that has `count` keys.
-    pub(super) fn remember(&self, query: &RangeQuery, read: &RangeResult, count: u64) {
+    pub(super) fn cache_remaining_count(&self, query: &RangeQuery, read: &RangeResult, count: u64) {
         let (KeyRange::Between { from, until }, Some(last), Some(_)) =
             (query.keys.clone(), read.page.items.last(), &read.page.rest)
         else {
@@ -44,20 +44,20 @@ impl RangeCounts {
             true => KeyRange::Between { from, until: Some(last.key.clone()) },
             false => KeyRange::Between { from: [&last.key[..], &[0]].concat().into(), until },
         };
-        let (at, count) = (query.at.unwrap_or(read.revision), count - read.page.items.len() as u64);
+        let (revision, count) = (query.at.unwrap_or(read.revision), count - read.page.items.len() as u64);
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if counts.len() == COUNTS_MAX {
             counts.pop_front();
         }
-        counts.push_back(RangeCount { keys, at, count });
+        counts.push_back(RangeCount { keys, revision, count });
     }
 
     /// Returns the number of keys that match a query, if it continues a remembered page.
-    pub(super) async fn recall(&self, kv: &Kv, query: &RangeQuery) -> Option<u64> {
+    pub(super) async fn cached_count(&self, kv: &Kv, query: &RangeQuery) -> Option<u64> {
         let at = query.at.filter(|_| query.count)?;
         let (known, skipped) = {
             let counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            let usable = counts.iter().filter(|known| known.at == at);
+            let usable = counts.iter().filter(|known| known.revision == at);
             let usable =
                 usable.filter_map(|known| Some((known.count, skipped_keys(&known.keys, &query.keys)?)));
             usable.min_by_key(|(count, _)| *count)?
@@ -66,7 +66,7 @@ impl RangeCounts {
         let skipped = RangeQuery::new(keys).at(at).keys_only().limit(1).with_count();
         // If the query itself is affected by the error, it reports the error.
         let read = kv.range(skipped.clone()).await.ok()?;
-        known.checked_sub(count(kv, &skipped, &read, read.page.items.len()).await.ok()?)
+        known.checked_sub(count_matching_keys(kv, &skipped, &read, read.page.items.len()).await.ok()?)
     }
 }
 
@@ -89,7 +89,12 @@ fn skipped_keys(known: &KeyRange, keys: &KeyRange) -> Option<Option<KeyRange>> {
 
 /// Returns the number of keys that match a query, of which `items` have already been read. Pages through the rest if
 /// the brokers returned no count: at an old revision, they count only up to a few thousand keys.
-pub(super) async fn count(kv: &Kv, query: &RangeQuery, read: &RangeResult, items: usize) -> Result<u64> {
+pub(super) async fn count_matching_keys(
+    kv: &Kv,
+    query: &RangeQuery,
+    read: &RangeResult,
+    items: usize,
+) -> Result<u64> {
     if let Some(count) = read.page.count {
         return Ok(count);
     }

@@ -15,13 +15,13 @@ use tonic::{Code, Status};
 
 use super::{
     CallContext,
-    errors::{Result, StatusResultExt as _, error, invalid, timed_out},
+    errors::{Result, StatusResultExt as _, etcd_status, invalid_argument, timed_out},
     lease,
     messages::{
         Compare, DeleteRangeRequest, DeleteRangeResponse, Header, PutRequest, PutResponse, RangeRequest,
         RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
     },
-    range::{self, RangePlan, required_keys, to_etcd_key_value},
+    range::{self, RangePlan, to_etcd_key_value, to_required_key_range},
 };
 use crate::server::error_response::error_chain;
 
@@ -31,7 +31,7 @@ const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// Fails if the response so far has more than [`RESPONSE_BYTES_MAX`] bytes. `written` is the revision of the
 /// transaction, if it has changed something.
-fn check_response(bytes: usize, written: Option<Revision>) -> Result<()> {
+fn check_response_size(bytes: usize, written: Option<Revision>) -> Result<()> {
     if bytes <= RESPONSE_BYTES_MAX {
         return Ok(());
     }
@@ -68,16 +68,16 @@ impl EtcdOp {
 
     pub(super) fn put(put: PutRequest) -> Result<Self> {
         match put.key.first() {
-            None => Err(invalid("key is not provided")),
+            None => Err(invalid_argument("key is not provided")),
             Some(0) => Err(Status::invalid_argument("sequor: keys that begin with the byte 0 are reserved")),
-            _ if put.ignore_value && !put.value.is_empty() => Err(invalid("value is provided")),
-            _ if put.ignore_lease && put.lease != 0 => Err(invalid("lease is provided")),
+            _ if put.ignore_value && !put.value.is_empty() => Err(invalid_argument("value is provided")),
+            _ if put.ignore_lease && put.lease != 0 => Err(invalid_argument("lease is provided")),
             _ => Ok(Self::Put(put)),
         }
     }
 
     fn delete(delete: &DeleteRangeRequest) -> Result<Self> {
-        Ok(Self::Delete(required_keys(&delete.key, &delete.range_end)?, delete.prev_kv))
+        Ok(Self::Delete(to_required_key_range(&delete.key, &delete.range_end)?, delete.prev_kv))
     }
 
     fn from_request(op: RequestOp) -> Result<Self> {
@@ -87,9 +87,9 @@ impl EtcdOp {
             RequestOp { request_delete_range: Some(delete), .. } => Self::delete(&delete),
             RequestOp { request_txn: Some(_), .. } => {
                 tracing::warn!("etcd request rejected: sequor does not support nested transactions");
-                Err(error(Code::FailedPrecondition, "not capable"))
+                Err(etcd_status(Code::FailedPrecondition, "not capable"))
             }
-            _ => Err(invalid("key not found")),
+            _ => Err(invalid_argument("key not found")),
         }
     }
 
@@ -121,7 +121,7 @@ impl EtcdOp {
             .then(|| RangeQuery::new(KeyRange::One(put.key.clone())).keys_only())
     }
 
-    fn is_native(&self) -> bool {
+    fn has_native_equivalent(&self) -> bool {
         self.prerequisite_read().is_none() && !matches!(self, Self::Range(_, RangeQuery { at: Some(_), .. }))
     }
 }
@@ -129,8 +129,8 @@ impl EtcdOp {
 /// The keys that the earlier operations of a transaction have written.
 #[derive(Debug, Default)]
 struct WriteSet {
-    put: KeyRanges,
-    put_or_deleted: KeyRanges,
+    put_keys: KeyRanges,
+    put_or_deleted_keys: KeyRanges,
 }
 
 impl WriteSet {
@@ -138,17 +138,17 @@ impl WriteSet {
         match op {
             EtcdOp::Put(put) => {
                 let key = KeyRange::One(put.key.clone());
-                self.put.add_keys(&key);
-                self.put_or_deleted.add_keys(&key);
+                self.put_keys.add_keys(&key);
+                self.put_or_deleted_keys.add_keys(&key);
             }
-            EtcdOp::Delete(keys, _) => self.put_or_deleted.add_keys(keys),
+            EtcdOp::Delete(keys, _) => self.put_or_deleted_keys.add_keys(keys),
             EtcdOp::Range(..) | EtcdOp::Read(_) => {}
         }
     }
 }
 
 fn convert_compare(compare: Compare) -> Result<protocol::Compare> {
-    let keys = required_keys(&compare.key, &compare.range_end)?;
+    let keys = to_required_key_range(&compare.key, &compare.range_end)?;
     let compare_ops = [CompareOp::Equal, CompareOp::Greater, CompareOp::Less, CompareOp::NotEqual];
     let unknown = || Status::invalid_argument("sequor: a compare has an unknown result or target");
     let compare_op =
@@ -174,7 +174,7 @@ fn convert_compare(compare: Compare) -> Result<protocol::Compare> {
         Err(_) => protocol::Compare::Version(
             keys,
             CompareOp::Less,
-            if compare_op.holds(&0, &number) { u64::MAX } else { 0 },
+            if compare_op.evaluate(&0, &number) { u64::MAX } else { 0 },
         ),
     })
 }
@@ -207,8 +207,9 @@ pub(super) async fn transact(
     otherwise: Vec<EtcdOp>,
 ) -> Result<TxnResponse> {
     let is_only_op = when.is_empty() && then.len() == 1;
-    let all = transaction(when.iter().cloned(), native_ops(&then, is_only_op), native_ops(&otherwise, false));
-    if !then.iter().chain(&otherwise).all(EtcdOp::is_native) {
+    let all =
+        build_transaction(when.iter().cloned(), native_ops(&then, is_only_op), native_ops(&otherwise, false));
+    if !then.iter().chain(&otherwise).all(EtcdOp::has_native_equivalent) {
         // Validate both branches here, because the brokers will not see the branch that is not taken.
         let request = all.into_idempotent_request(IdempotencyKey { id: [0; 16], until_ms: 0 });
         protocol::Rpc::check(&request).map_err(CallError::Rejected).or_status()?;
@@ -223,7 +224,7 @@ fn native_ops(ops: &[EtcdOp], is_only_op: bool) -> impl Iterator<Item = Op> {
     ops.iter().filter_map(move |op| op.to_native(is_only_op))
 }
 
-fn transaction(
+fn build_transaction(
     when: impl IntoIterator<Item = protocol::Compare>,
     then: impl Iterator<Item = Op>,
     otherwise: impl Iterator<Item = Op>,
@@ -244,7 +245,7 @@ async fn transact_optimistically(
         |ops: &[EtcdOp]| ops.iter().filter_map(EtcdOp::prerequisite_read).map(Op::Get).collect::<Vec<_>>();
     let mut backoff = CasBackoff::new(ctx.client());
     loop {
-        let probe = transaction(when.to_vec(), reads(then).into_iter(), reads(otherwise).into_iter());
+        let probe = build_transaction(when.to_vec(), reads(then).into_iter(), reads(otherwise).into_iter());
         let probed = ctx.kv.transact(probe).await.or_status()?;
         let unchanged = |item: &protocol::KeyValue| {
             protocol::Compare::Modified(KeyRange::One(item.key.clone()), CompareOp::Equal, item.modified)
@@ -263,18 +264,18 @@ async fn transact_optimistically(
             if let EtcdOp::Put(PutRequest { lease: id, .. }) = op
                 && *id != 0
             {
-                lease::find_existing(ctx, *id).await?;
+                lease::find_existing_lease(ctx, *id).await?;
             }
             match op {
                 EtcdOp::Range(request, RangeQuery { at: Some(_), .. }) => {
-                    check_response(bytes, None)?;
+                    check_response_size(bytes, None)?;
                     let read = range::range(ctx.clone(), request.clone()).await?;
                     bytes += read.encoded_len();
                     *op = EtcdOp::Read(read);
                 }
                 EtcdOp::Put(put) if put.ignore_value || put.ignore_lease => {
                     let Some(OpResult::Get(mut state)) = states.next() else { return Err(timed_out()) };
-                    let item = state.items.pop().ok_or_else(|| invalid("key not found"))?;
+                    let item = state.items.pop().ok_or_else(|| invalid_argument("key not found"))?;
                     same.push(unchanged(&item));
                     if put.ignore_value {
                         // If the key has changed since the probe, the compare of the final write fails.
@@ -285,7 +286,7 @@ async fn transact_optimistically(
                 _ => {}
             }
         }
-        let write = transaction(same, native_ops(&ops, false), std::iter::empty());
+        let write = build_transaction(same, native_ops(&ops, false), std::iter::empty());
         let committed = ctx.kv.transact(write).await.or_status()?;
         if committed.failed_compare.is_none() {
             return build_response(ctx, probed.failed_compare.is_none(), ops, committed, false).await;
@@ -314,7 +315,7 @@ async fn build_response(
         if at > 0 {
             written.add(&ops[at - 1]);
         }
-        check_response(bytes, (after > before).then_some(after))?;
+        check_response_size(bytes, (after > before).then_some(after))?;
         let result = if matches!(op, EtcdOp::Read(_)) { None } else { results.next() };
         revision = if result.as_ref().is_some_and(is_write) { after } else { revision };
         let header = Some(Header { revision: revision.0.cast_signed(), ..Header::default() });
@@ -365,7 +366,7 @@ async fn build_response(
         bytes += response.encoded_len();
         responses.push(response);
     }
-    Ok(TxnResponse { header: ctx.header(after), succeeded, responses })
+    Ok(TxnResponse { header: ctx.response_header(after), succeeded, responses })
 }
 
 /// Returns the result that a query had in the middle of its transaction, after the `earlier` writes. A transaction
@@ -378,7 +379,7 @@ async fn read_mid_transaction(
     (before, after): (Revision, Revision),
 ) -> Result<Vec<protocol::KeyValue>> {
     let mut seen = Vec::new();
-    let has_put = earlier.put.overlaps(&query.keys);
+    let has_put = earlier.put_keys.overlaps(&query.keys);
     for (at, wants_written) in [(before, false), (after, true)].into_iter().take(1 + usize::from(has_put)) {
         let all = ctx.kv.all(RangeQuery { at: Some(at), limit: 0, count: false, ..query.clone() }).await;
         // The transaction has committed, so the error must not suggest otherwise.
@@ -390,7 +391,7 @@ async fn read_mid_transaction(
             false => timed_out(),
         })?;
         let all = all.page.items.into_iter();
-        seen.extend(all.filter(|item| earlier.put_or_deleted.contains(&item.key) == wants_written));
+        seen.extend(all.filter(|item| earlier.put_or_deleted_keys.contains(&item.key) == wants_written));
     }
     seen.sort_by(
         |one, other| if query.descending { other.key.cmp(&one.key) } else { one.key.cmp(&other.key) },

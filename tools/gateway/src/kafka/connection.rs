@@ -74,13 +74,13 @@ impl Liveness {
 pub(super) struct Connection {
     pub(super) server: Arc<KafkaServer>,
     pub(super) user: Arc<User>,
-    pub(super) host: IpAddr,
+    pub(super) client_ip: IpAddr,
     pub(super) liveness: Liveness,
     pub(super) producers: ProducerCache,
     pub(super) failed_batches: FailedBatches,
     pub(super) tails: OpenTails,
     /// One permit for each request that may be in flight.
-    in_flight: Semaphore,
+    request_permits: Semaphore,
 }
 
 /// A request in the queue, with the resources that it holds until its response is sent.
@@ -90,7 +90,7 @@ type QueuedRequest<'a> = (PendingResponse<'a>, SemaphorePermit<'a>, OwnedSemapho
 pub(super) async fn serve_connection(
     server: Arc<KafkaServer>,
     socket: impl AsyncRead + AsyncWrite + Send + Unpin,
-    host: IpAddr,
+    client_ip: IpAddr,
     certified: Option<AuthenticatedUser>,
 ) {
     let mut socket = BufReader::new(socket);
@@ -102,14 +102,22 @@ pub(super) async fn serve_connection(
             None if server.auth.is_required() => {
                 timeout(AUTH_TIMEOUT, authenticate(&server, &mut socket)).await.unwrap_or(Ok(None))?
             }
-            None => Some(Arc::clone(&server.users.gateway)),
+            None => Some(Arc::clone(&server.users.gateway_user)),
         };
         let Some(user) = user else { return Ok(()) };
         let ((open, liveness), (producers, failed_batches, tails)) =
             (Liveness::channel(), Default::default());
-        let in_flight = Semaphore::new(IN_FLIGHT_MAX as usize);
-        let connection =
-            Connection { server, user, host, liveness, producers, failed_batches, tails, in_flight };
+        let request_permits = Semaphore::new(IN_FLIGHT_MAX as usize);
+        let connection = Connection {
+            server,
+            user,
+            client_ip,
+            liveness,
+            producers,
+            failed_batches,
+            tails,
+            request_permits,
+        };
         let ((reader, writer), (queue, queued)) = (tokio::io::split(&mut socket), mpsc::unbounded_channel());
         // The writer finishes the queued requests after the client has left: with `acks=0`, it does not wait for them.
         let read = async {
@@ -120,7 +128,7 @@ pub(super) async fn serve_connection(
         tokio::try_join!(read, connection.write_responses(writer, queued))?.0
     };
     if let Err(error) = serve.await {
-        tracing::warn!("closed the connection of a Kafka client at {host}: {error}");
+        tracing::warn!("closed the connection of a Kafka client at {client_ip}: {error}");
     }
 }
 
@@ -132,7 +140,7 @@ impl Connection {
 
     /// Waits until all requests before the one that the reader is handling have their responses.
     pub(super) async fn wait_for_earlier_requests(&self) {
-        let _all_others = self.in_flight.acquire_many(IN_FLIGHT_MAX - 1).await;
+        let _all_others = self.request_permits.acquire_many(IN_FLIGHT_MAX - 1).await;
     }
 
     async fn read_requests<'a>(
@@ -141,26 +149,27 @@ impl Connection {
         queue: mpsc::UnboundedSender<QueuedRequest<'a>>,
     ) -> Result<(), ProtocolError> {
         loop {
-            let slot = self.in_flight.acquire().await.expect("the semaphore is never closed");
+            let slot = self.request_permits.acquire().await.expect("the semaphore is never closed");
             let length = loop {
-                let is_idle = self.in_flight.available_permits() == IN_FLIGHT_MAX as usize - 1;
-                match timeout(IDLE_TIMEOUT, read_length(&mut socket, REQUEST_BYTES_MAX)).await {
+                let is_idle = self.request_permits.available_permits() == IN_FLIGHT_MAX as usize - 1;
+                match timeout(IDLE_TIMEOUT, read_frame_length(&mut socket, REQUEST_BYTES_MAX)).await {
                     Err(_) if !is_idle => {}
                     length => break length.unwrap_or(Ok(None))?,
                 }
             };
             let Some(length) = length else { return Ok(()) };
             let large = match length > SMALL_REQUEST_BYTES_MAX {
-                true => Some(self.user.large_requests.acquire().await),
+                true => Some(self.user.large_request_permits.acquire().await),
                 false => None,
             };
             let Some(frame) = read_frame(&mut socket, length).await else { return Ok(()) };
             // A stalled sender holds no memory permit. A request below 1 KiB, such as a heartbeat, needs none.
-            let memory = Arc::clone(&self.user.memory).acquire_many_owned((length >> 10) as u32).await;
+            let memory =
+                Arc::clone(&self.user.request_memory_budget).acquire_many_owned((length >> 10) as u32).await;
             drop(large);
             let response = match request::decode(frame)? {
                 (header, Some(Request::Produce(request))) => produce::submit(self, header, request).await,
-                (header, request) => Box::pin(dispatch::handle(self, header, request)),
+                (header, request) => Box::pin(dispatch::handle_request(self, header, request)),
             };
             let _writer_has_failed =
                 queue.send((response, slot, memory.expect("the semaphore is never closed")));
@@ -183,7 +192,7 @@ impl Connection {
             let response = response.await?;
             drop(memory);
             if is_writable && !response.is_empty() {
-                let sent = timeout(TRANSFER_TIMEOUT, send(&mut socket, &response)).await;
+                let sent = timeout(TRANSFER_TIMEOUT, send_response(&mut socket, &response)).await;
                 is_writable =
                     sent.map_err(|_| ProtocolError::Failed("it does not read its responses".into()))?;
             }
@@ -192,7 +201,7 @@ impl Connection {
 }
 
 /// Reads the length prefix of a request. Returns `None` if the connection has ended.
-async fn read_length(
+async fn read_frame_length(
     socket: &mut (impl AsyncRead + Unpin),
     limit: usize,
 ) -> Result<Option<usize>, ProtocolError> {
@@ -216,7 +225,7 @@ async fn read_frame(socket: &mut (impl AsyncRead + Unpin), length: usize) -> Opt
 }
 
 /// Returns whether the response was sent.
-async fn send(socket: &mut (impl AsyncWrite + Unpin), response: &[u8]) -> bool {
+async fn send_response(socket: &mut (impl AsyncWrite + Unpin), response: &[u8]) -> bool {
     socket.write_all(response).await.is_ok() && socket.flush().await.is_ok()
 }
 
@@ -225,13 +234,13 @@ async fn authenticate(
     server: &KafkaServer,
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> Result<Option<Arc<User>>, ProtocolError> {
-    while let Some(length) = read_length(socket, UNAUTHENTICATED_BYTES_MAX).await?
+    while let Some(length) = read_frame_length(socket, UNAUTHENTICATED_BYTES_MAX).await?
         && let Some(frame) = read_frame(socket, length).await
     {
         let (header, request) = request::decode(frame)?;
         let response = match request {
-            None => header.respond(&api_versions(Some(ResponseError::UnsupportedVersion))),
-            Some(Request::ApiVersions(_)) => header.respond(&api_versions(None)),
+            None => header.encode_response(&api_versions(Some(ResponseError::UnsupportedVersion))),
+            Some(Request::ApiVersions(_)) => header.encode_response(&api_versions(None)),
             Some(Request::SaslHandshake(handshake)) => {
                 let error_code = match (header.version, handshake.mechanism.as_str()) {
                     (1, "PLAIN") => 0,
@@ -239,7 +248,7 @@ async fn authenticate(
                     _ => ResponseError::UnsupportedVersion.code(),
                 };
                 let response = SaslHandshakeResponse::default().with_mechanisms(vec!["PLAIN".into()]);
-                header.respond(&response.with_error_code(error_code))
+                header.encode_response(&response.with_error_code(error_code))
             }
             Some(Request::SaslAuthenticate(credentials)) => {
                 let name = check_credentials(server, &credentials.auth_bytes);
@@ -253,12 +262,12 @@ async fn authenticate(
                     }
                     Err(_) => None,
                 };
-                send(socket, &header.respond(&response)?).await;
+                send_response(socket, &header.encode_response(&response)?).await;
                 return Ok(user);
             }
             Some(_) => Err(ProtocolError::Unauthenticated),
         };
-        send(socket, &response?).await;
+        send_response(socket, &response?).await;
     }
     Ok(None)
 }
@@ -273,5 +282,5 @@ fn check_credentials(server: &KafkaServer, message: &[u8]) -> Result<Arc<str>, K
         return Ok(principal);
     }
     let text = "wrong user name or password: use a name and its token from the gateway's --bearer-tokens";
-    Err(KafkaError::logged(ResponseError::SaslAuthenticationFailed, text))
+    Err(KafkaError::new_logged(ResponseError::SaslAuthenticationFailed, text))
 }

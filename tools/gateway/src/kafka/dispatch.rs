@@ -15,13 +15,13 @@ use super::{
 };
 
 /// Handles a request of an authenticated client, and returns the encoded response.
-pub(super) async fn handle(
+pub(super) async fn handle_request(
     connection: &Connection,
     header: RequestHeader,
     request: Option<Request>,
 ) -> Result<Bytes, ProtocolError> {
     let Some(request) = request else {
-        return header.respond(&api_versions(Some(ResponseError::UnsupportedVersion)));
+        return header.encode_response(&api_versions(Some(ResponseError::UnsupportedVersion)));
     };
     let (version, client_id) = (header.version, &header.client_id);
     match request {
@@ -31,45 +31,55 @@ pub(super) async fn handle(
                 it.client_software_name,
                 it.client_software_version
             );
-            header.respond(&api_versions(None))
+            header.encode_response(&api_versions(None))
         }
-        Request::SaslHandshake(_) => header.respond(
+        Request::SaslHandshake(_) => header.encode_response(
             &SaslHandshakeResponse::default().with_error_code(ResponseError::IllegalSaslState.code()),
         ),
-        Request::SaslAuthenticate(_) => header.respond(
+        Request::SaslAuthenticate(_) => header.encode_response(
             &SaslAuthenticateResponse::default().with_error_code(ResponseError::IllegalSaslState.code()),
         ),
         Request::InitProducerId(it) => {
-            header.respond(&produce::init_producer_id(&it, connection.user.client.wall_clock_ms()))
+            header.encode_response(&produce::init_producer_id(&it, connection.user.client.wall_clock_ms()))
         }
         Request::Produce(it) => produce::submit(connection, header, it).await.await,
-        Request::Fetch(it) => header.respond(&fetch::fetch(connection, it).await),
-        Request::ListOffsets(it) => header.respond(&list_offsets::list_offsets(connection, it).await),
-        Request::Metadata(it) => header.respond(&topics::metadata::metadata(connection, it, version).await?),
-        Request::CreateTopics(it) => header.respond(&topics::admin::create_topics(connection, it).await),
-        Request::CreatePartitions(it) => {
-            header.respond(&topics::admin::create_partitions(connection, it).await)
+        Request::Fetch(it) => header.encode_response(&fetch::fetch(connection, it).await),
+        Request::ListOffsets(it) => header.encode_response(&list_offsets::list_offsets(connection, it).await),
+        Request::Metadata(it) => {
+            header.encode_response(&topics::metadata::metadata(connection, it, version).await?)
         }
-        Request::DeleteTopics(it) => header.respond(&topics::admin::delete_topics(connection, it).await),
-        Request::DeleteRecords(it) => header.respond(&topics::admin::delete_records(connection, it).await),
+        Request::CreateTopics(it) => {
+            header.encode_response(&topics::admin::create_topics(connection, it).await)
+        }
+        Request::CreatePartitions(it) => {
+            header.encode_response(&topics::admin::create_partitions(connection, it).await)
+        }
+        Request::DeleteTopics(it) => {
+            header.encode_response(&topics::admin::delete_topics(connection, it).await)
+        }
+        Request::DeleteRecords(it) => {
+            header.encode_response(&topics::admin::delete_records(connection, it).await)
+        }
         Request::DescribeConfigs(it) => {
-            header.respond(&topics::admin::describe_configs(connection, it).await)
+            header.encode_response(&topics::admin::describe_configs(connection, it).await)
         }
         Request::IncrementalAlterConfigs(it) => {
-            header.respond(&topics::admin::alter_configs(connection, it).await)
+            header.encode_response(&topics::admin::alter_configs(connection, it).await)
         }
-        Request::FindCoordinator(it) => header.respond(&membership::find_coordinator(connection, &it)),
-        Request::JoinGroup(it) => header.respond(&membership::join(connection, it, client_id).await),
-        Request::SyncGroup(it) => header.respond(&membership::sync(connection, it).await),
-        Request::Heartbeat(it) => header.respond(&membership::heartbeat(connection, it).await),
-        Request::LeaveGroup(it) => header.respond(&membership::leave(connection, it, version).await),
+        Request::FindCoordinator(it) => {
+            header.encode_response(&membership::find_coordinator(connection, &it))
+        }
+        Request::JoinGroup(it) => header.encode_response(&membership::join(connection, it, client_id).await),
+        Request::SyncGroup(it) => header.encode_response(&membership::sync(connection, it).await),
+        Request::Heartbeat(it) => header.encode_response(&membership::heartbeat(connection, it).await),
+        Request::LeaveGroup(it) => header.encode_response(&membership::leave(connection, it, version).await),
         Request::ConsumerGroupHeartbeat(it) => {
-            header.respond(&groups::consumer_heartbeat::heartbeat(connection, it, client_id).await)
+            header.encode_response(&groups::consumer_heartbeat::heartbeat(connection, it, client_id).await)
         }
-        Request::OffsetCommit(it) => header.respond(&offsets::commit(connection, it).await),
-        Request::OffsetFetch(it) => header.respond(&offsets::fetch(connection, it).await),
-        Request::ListGroups(it) => header.respond(&groups::admin::list(connection, it).await),
-        Request::DescribeGroups(it) => header.respond(&groups::admin::describe(connection, it).await),
-        Request::DeleteGroups(it) => header.respond(&groups::admin::delete(connection, it).await),
+        Request::OffsetCommit(it) => header.encode_response(&offsets::commit(connection, it).await),
+        Request::OffsetFetch(it) => header.encode_response(&offsets::fetch(connection, it).await),
+        Request::ListGroups(it) => header.encode_response(&groups::admin::list(connection, it).await),
+        Request::DescribeGroups(it) => header.encode_response(&groups::admin::describe(connection, it).await),
+        Request::DeleteGroups(it) => header.encode_response(&groups::admin::delete(connection, it).await),
     }
 }

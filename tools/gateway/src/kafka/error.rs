@@ -21,7 +21,7 @@ pub(super) fn check_partition(index: i32) -> Result<()> {
 
 /// Returns the rule of `docs/kafka.md` that covers a missing one. The brokers would name one producer id, which is new
 /// in each run of a client, or a rule for groups that also allows reading the log.
-fn documented_rule(missing: String) -> String {
+fn covering_acl_rule(missing: String) -> String {
     let first_segment = |prefix| missing.strip_prefix(prefix).and_then(|rest: &str| rest.split('/').next());
     match (first_segment("append producer:kafka/"), first_segment("group kafka/")) {
         (Some(user), _) => format!("append producer:kafka/{user}/*"),
@@ -47,20 +47,22 @@ impl From<Rejection> for KafkaError {
             Rejection::OffsetOutOfRange { .. } => Self::new(ResponseError::OffsetOutOfRange, text),
             Rejection::PermissionDenied { client, missing_rule } => {
                 let denied =
-                    Rejection::PermissionDenied { client, missing_rule: documented_rule(missing_rule) };
-                Self::logged(ResponseError::TopicAuthorizationFailed, denied.to_string())
+                    Rejection::PermissionDenied { client, missing_rule: covering_acl_rule(missing_rule) };
+                Self::new_logged(ResponseError::TopicAuthorizationFailed, denied.to_string())
             }
             Rejection::CannotImpersonateAdmin { .. } => {
-                Self::logged(ResponseError::TopicAuthorizationFailed, text)
+                Self::new_logged(ResponseError::TopicAuthorizationFailed, text)
             }
             Rejection::FencingTokenRequired { .. }
             | Rejection::TooLarge { .. }
             | Rejection::TooMany { .. }
             | Rejection::TopicInUse { .. }
             | Rejection::Retired
-            | Rejection::StorageQuotaExceeded { .. } => Self::logged(ResponseError::PolicyViolation, text),
+            | Rejection::StorageQuotaExceeded { .. } => {
+                Self::new_logged(ResponseError::PolicyViolation, text)
+            }
             Rejection::SessionExpired | Rejection::DeadlinePassed { .. } => Self::unavailable(text),
-            _ => Self::logged(ResponseError::UnknownServerError, text),
+            _ => Self::new_logged(ResponseError::UnknownServerError, text),
         }
     }
 }
@@ -77,7 +79,7 @@ impl From<CallError> for KafkaError {
 
 impl From<DecodeError> for KafkaError {
     fn from(error: DecodeError) -> Self {
-        Self::logged(ResponseError::UnknownServerError, error.to_string())
+        Self::new_logged(ResponseError::UnknownServerError, error.to_string())
     }
 }
 
@@ -102,7 +104,7 @@ impl From<TailError> for KafkaError {
             )) => Self::new(ResponseError::OffsetOutOfRange, deleted.to_string()),
             TailError::Failed(SubscriptionFailure::Rejected(rejection)) => rejection.into(),
             TailError::Closed => Self::unavailable(error_chain(&error)),
-            _ => Self::logged(ResponseError::NotLeaderOrFollower, error_chain(&error)),
+            _ => Self::new_logged(ResponseError::NotLeaderOrFollower, error_chain(&error)),
         }
     }
 }

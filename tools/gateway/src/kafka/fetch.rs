@@ -56,52 +56,53 @@ struct Cursor {
     /// `None` until the first read, while other backlogs have their turn, and while the topic is polled.
     tail: Option<Tail>,
     /// Counts the tail as one of the user's watches. Only a tail with a backlog can do without.
-    watch: Option<OwnedSemaphorePermit>,
+    watch_permit: Option<OwnedSemaphorePermit>,
     /// A batch that did not fit into the previous response.
-    unsent: Option<TailBatch>,
+    unsent_batch: Option<TailBatch>,
     /// The offset of the next record to send.
-    next: Offset,
+    next_offset: Offset,
     /// The first and the end offset of the topic, as far as they are known.
-    first: Offset,
-    end: Offset,
-    used_at: Instant,
+    topic_first_offset: Offset,
+    topic_end_offset: Offset,
+    last_used_at: Instant,
 }
 
 impl Cursor {
-    async fn at(client: &Client, topic: &str, offset: i64) -> Result<Self> {
+    async fn open_at(client: &Client, topic: &str, offset: i64) -> Result<Self> {
         let bounds = existing_bounds(client, topic).await?;
-        let next =
+        let next_offset =
             u64::try_from(offset).map(Offset).ok().filter(|it| (bounds.first..=bounds.end).contains(it));
-        let next = next.ok_or(ResponseError::OffsetOutOfRange)?;
+        let next_offset = next_offset.ok_or(ResponseError::OffsetOutOfRange)?;
         Ok(Self {
             tail: None,
-            watch: None,
-            unsent: None,
-            next,
-            first: bounds.first,
-            end: bounds.end,
-            used_at: Instant::now(),
+            watch_permit: None,
+            unsent_batch: None,
+            next_offset,
+            topic_first_offset: bounds.first,
+            topic_end_offset: bounds.end,
+            last_used_at: Instant::now(),
         })
     }
 
     fn has_backlog(&self) -> bool {
-        self.next < self.end
+        self.next_offset < self.topic_end_offset
     }
 
     /// Estimates from a sample how large a buffer has to be for the backlog, or for `room` bytes and one more record.
-    fn buffer_bytes(&self, sample: &TailBatch, room: usize) -> usize {
-        let record_bytes = sample.batch.bytes().len() / sample.batch.count() as usize + RECORD_GROWTH_BYTES;
-        let backlog = self.end.0.saturating_sub(self.next.0) as usize;
+    fn estimate_buffer_bytes(&self, sample: &TailBatch, room: usize) -> usize {
+        let record_bytes =
+            sample.batch.bytes().len() / sample.batch.record_count() as usize + RECORD_GROWTH_BYTES;
+        let backlog = self.topic_end_offset.0.saturating_sub(self.next_offset.0) as usize;
         record_bytes.saturating_mul(backlog).min(room + record_bytes)
     }
 
     fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<Result<TailBatch>> {
-        if let Some(batch) = self.unsent.take() {
+        if let Some(batch) = self.unsent_batch.take() {
             return Poll::Ready(Ok(batch));
         }
         let Some(tail) = &mut self.tail else { return Poll::Pending };
         let batch = pin!(tail.next_batch()).poll(context)?;
-        self.end = self.end.max(tail.end());
+        self.topic_end_offset = self.topic_end_offset.max(tail.end());
         batch.map(Ok)
     }
 }
@@ -116,7 +117,7 @@ impl OpenTails {
     }
 
     fn close_unused(&self) {
-        self.lock().retain(|_, cursor| cursor.used_at.elapsed() < UNUSED_TIMEOUT);
+        self.lock().retain(|_, cursor| cursor.last_used_at.elapsed() < UNUSED_TIMEOUT);
     }
 
     /// Closes the tails if the connection stays without requests.
@@ -140,7 +141,8 @@ struct PartitionRead<'a> {
 impl PartitionRead<'_> {
     /// Returns whether the read has no records yet, although some are on their way.
     fn awaits_backlog(&self) -> bool {
-        self.records.len() == 0 && self.cursor.as_ref().is_ok_and(|it| it.has_backlog() && it.tail.is_some())
+        self.records.len_bytes() == 0
+            && self.cursor.as_ref().is_ok_and(|it| it.has_backlog() && it.tail.is_some())
     }
 
     /// Adds the batches that have arrived, while the response's `total_bytes` stay within `limit`. The first batch of a
@@ -158,18 +160,18 @@ impl PartitionRead<'_> {
                 }
                 Poll::Pending => return false,
             };
-            let before = self.records.len();
+            let before = self.records.len_bytes();
             let room = limit.saturating_sub(*total_bytes).min(partition_limit.saturating_sub(before));
             if before == 0 {
-                self.records.reserve(cursor.buffer_bytes(&batch, room));
+                self.records.reserve(cursor.estimate_buffer_bytes(&batch, room));
             }
             let max_bytes = if *total_bytes == 0 { usize::MAX } else { before + room };
             if !self.records.extend(batch.first_offset, batch.borrowed_records(), max_bytes) {
-                cursor.unsent = Some(batch);
+                cursor.unsent_batch = Some(batch);
                 return true;
             }
-            let added = self.records.len() - before;
-            (*total_bytes, cursor.next) = (*total_bytes + added, batch.end_offset());
+            let added = self.records.len_bytes() - before;
+            (*total_bytes, cursor.next_offset) = (*total_bytes + added, batch.end_offset());
         }
     }
 }
@@ -182,9 +184,9 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> Fet
         let cursor = async {
             check_partition(request.partition)?;
             let open = connection.tails.lock().remove(topic.as_str());
-            match open.filter(|cursor| cursor.next.0 as i64 == request.fetch_offset) {
+            match open.filter(|cursor| cursor.next_offset.0 as i64 == request.fetch_offset) {
                 Some(cursor) => Ok(cursor),
-                None => Cursor::at(client, topic, request.fetch_offset).await,
+                None => Cursor::open_at(client, topic, request.fetch_offset).await,
             }
         };
         PartitionRead { topic, request, cursor: cursor.await, records: RecordEncoder::default() }
@@ -221,7 +223,8 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> Fet
         () = connection.liveness.closed() => {}
     }
     connection.tails.close_unused();
-    FetchResponse::default().with_responses(reads.into_iter().map(|read| finish(connection, read)).collect())
+    FetchResponse::default()
+        .with_responses(reads.into_iter().map(|read| finish_partition_read(connection, read)).collect())
 }
 
 /// Opens the tails of a request. If too many topics have a backlog, it picks some of them at random, so that each gets
@@ -235,13 +238,13 @@ async fn open_tails(user: &User, reads: &mut [PartitionRead<'_>]) {
             backlogs += 1;
             backlogs <= BACKLOG_TAILS_MAX
         } else {
-            cursor.watch = cursor.watch.take().or_else(|| user.watches.try_acquire_many(1));
-            cursor.watch.is_some()
+            cursor.watch_permit = cursor.watch_permit.take().or_else(|| user.watches.try_acquire_many(1));
+            cursor.watch_permit.is_some()
         };
         if !may_open {
-            (cursor.tail, cursor.watch, cursor.unsent) = (None, None, None);
+            (cursor.tail, cursor.watch_permit, cursor.unsent_batch) = (None, None, None);
         } else if cursor.tail.is_none() {
-            match user.client.tail_topic(read.topic.as_str(), cursor.next).await {
+            match user.client.tail_topic(read.topic.as_str(), cursor.next_offset).await {
                 Ok(tail) => cursor.tail = Some(tail),
                 Err(TailError::TooManySubscriptions(_)) => {}
                 Err(error) => read.cursor = Err(error.into()),
@@ -251,8 +254,11 @@ async fn open_tails(user: &User, reads: &mut [PartitionRead<'_>]) {
 }
 
 /// Returns the response for one partition, and keeps its cursor for the next request.
-fn finish(connection: &Connection, read: PartitionRead<'_>) -> FetchableTopicResponse {
-    let (first, end) = read.cursor.as_ref().map_or((-1, -1), |it| (it.first.0 as i64, it.end.0 as i64));
+fn finish_partition_read(connection: &Connection, read: PartitionRead<'_>) -> FetchableTopicResponse {
+    let (first, end) = read
+        .cursor
+        .as_ref()
+        .map_or((-1, -1), |it| (it.topic_first_offset.0 as i64, it.topic_end_offset.0 as i64));
     let partition = PartitionData::default()
         .with_partition_index(read.request.partition)
         .with_error_code(read.cursor.error_code())
@@ -264,7 +270,10 @@ fn finish(connection: &Connection, read: PartitionRead<'_>) -> FetchableTopicRes
     if let Ok(cursor) = read.cursor
         && (cursor.tail.is_some() || cursor.has_backlog())
     {
-        connection.tails.lock().insert(read.topic.to_string(), Cursor { used_at: Instant::now(), ..cursor });
+        connection
+            .tails
+            .lock()
+            .insert(read.topic.to_string(), Cursor { last_used_at: Instant::now(), ..cursor });
     }
     FetchableTopicResponse::default().with_topic(read.topic.clone()).with_partitions(vec![partition])
 }

@@ -16,17 +16,18 @@ pub(crate) fn check(data: &[u8]) {
     let _request = request::decode(input.clone());
     let _embedded =
         (consumer_protocol::decode_subscription(&input), consumer_protocol::decode_assignment(&input));
-    if let Some(stored) = sealed(data).and_then(store) {
+    if let Some(stored) = fix_batch_header(data).and_then(to_native_batch) {
         let mut encoder = RecordEncoder::default();
-        encoder.extend(Offset(0), stored.records().borrowed().map_while(Result::ok), usize::MAX);
-        let fetched = split_batches(encoder.finish()).map(|batch| store(batch).expect("the batch is valid"));
+        encoder.extend(Offset(0), stored.records().into_borrowed().map_while(Result::ok), usize::MAX);
+        let fetched =
+            split_batches(encoder.finish()).map(|batch| to_native_batch(batch).expect("the batch is valid"));
         let fetched = fetched.flat_map(|batch| Vec::from_iter(batch.records()));
         assert!(fetched.eq(stored.records()), "a consumer gets the records that were produced");
     }
 }
 
 /// Corrects the length, the magic byte and the checksum of a batch, at which most inputs would stop.
-fn sealed(data: &[u8]) -> Option<Bytes> {
+fn fix_batch_header(data: &[u8]) -> Option<Bytes> {
     let checksum = crc32c::crc32c(data.get(21..)?).to_be_bytes();
     Some(
         [&data[..8], &(data.len() as u32 - 12).to_be_bytes(), &data[12..16], &[2], &checksum, &data[21..]]
@@ -42,7 +43,7 @@ fn split_batches(mut batches: Bytes) -> impl Iterator<Item = Bytes> {
     })
 }
 
-fn store(batch: Bytes) -> Option<Batch> {
+fn to_native_batch(batch: Bytes) -> Option<Batch> {
     let builder = record_batch::decode(batch, "t".into(), 0).ok()?;
     Some(
         Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0)))
@@ -59,7 +60,11 @@ mod tests {
         let corpus =
             fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus/kafka_request")).unwrap();
         let inputs: Vec<_> = corpus.map(|file| fs::read(file.unwrap().path()).unwrap()).collect();
-        assert!(inputs.iter().any(|input| super::sealed(input).and_then(super::store).is_some()));
+        assert!(
+            inputs
+                .iter()
+                .any(|input| super::fix_batch_header(input).and_then(super::to_native_batch).is_some())
+        );
         for input in inputs {
             for (at, change) in (0..input.len()).flat_map(|at| [(at, 0), (at, 1), (at, 0x80)]) {
                 let mut changed = input.clone();

@@ -14,7 +14,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::server::{error_response::error_chain, registry::Registry};
 
 /// The TTL is how long clients are still directed to a dead gateway.
-const REGISTRY: Registry = Registry { role: "a Kafka broker", lock: "kafka", ttl: Duration::from_secs(3) };
+const REGISTRY: Registry =
+    Registry { role_description: "a Kafka broker", lock_name: "kafka", ttl: Duration::from_secs(3) };
 /// Backoff after a failure to read the registrations.
 const BACKOFF: Duration = Duration::from_secs(1);
 
@@ -56,21 +57,21 @@ impl fmt::Display for AdvertisedAddress {
 /// The live gateways. The set always includes this one.
 #[derive(Debug)]
 pub(super) struct Gateways {
-    pub(super) own: AdvertisedAddress,
-    live: watch::Sender<BTreeSet<AdvertisedAddress>>,
+    pub(super) own_address: AdvertisedAddress,
+    live_addresses: watch::Sender<BTreeSet<AdvertisedAddress>>,
 }
 
 impl Gateways {
     /// Registers this gateway and reads the others. After a failure, it serves alone until a retry succeeds.
-    pub(super) async fn join(client: &Client, own: AdvertisedAddress) -> Self {
-        let gateways = Self { live: watch::Sender::new([own.clone()].into()), own };
-        REGISTRY.join(client.clone(), gateways.own.to_string()).await;
+    pub(super) async fn register(client: &Client, own_address: AdvertisedAddress) -> Self {
+        let gateways = Self { live_addresses: watch::Sender::new([own_address.clone()].into()), own_address };
+        REGISTRY.register_gateway(client.clone(), gateways.own_address.to_string()).await;
         let _retried_later = gateways.refresh(client).await;
         gateways
     }
 
     /// Keeps the set current. Never returns.
-    pub(super) async fn follow(&self, client: &Client) {
+    pub(super) async fn track_live_gateways(&self, client: &Client) {
         loop {
             let Err(error) = self.watch_registrations(client).await;
             tracing::debug!("cannot watch the other gateways: {}", error_chain(&error));
@@ -79,7 +80,8 @@ impl Gateways {
     }
 
     async fn watch_registrations(&self, client: &Client) -> Result<std::convert::Infallible, KvError> {
-        let mut watcher = client.kv().watch(WatchQuery::new(REGISTRY.keys()).with_snapshot()).await?;
+        let mut watcher =
+            client.kv().watch(WatchQuery::new(REGISTRY.registration_keys()).with_snapshot()).await?;
         loop {
             if !matches!(watcher.recv().await?, WatchEvent::Progress(_)) {
                 self.refresh(client).await?;
@@ -88,19 +90,20 @@ impl Gateways {
     }
 
     async fn refresh(&self, client: &Client) -> Result<(), KvError> {
-        let registered = REGISTRY.addresses(client).await?.into_iter().filter_map(|it| it.parse().ok());
-        self.live.send_replace(registered.chain([self.own.clone()]).collect());
+        let registered =
+            REGISTRY.gateway_addresses(client).await?.into_iter().filter_map(|it| it.parse().ok());
+        self.live_addresses.send_replace(registered.chain([self.own_address.clone()]).collect());
         Ok(())
     }
 
     /// Returns the live gateways, and notifies the receiver of changes.
     pub(super) fn subscribe(&self) -> watch::Receiver<BTreeSet<AdvertisedAddress>> {
-        self.live.subscribe()
+        self.live_addresses.subscribe()
     }
 }
 
 /// Returns the gateway that leads the topic, or coordinates the group, with this name.
-pub(super) fn responsible_for<'a>(
+pub(super) fn responsible_gateway<'a>(
     name: &str,
     live: &'a BTreeSet<AdvertisedAddress>,
 ) -> &'a AdvertisedAddress {

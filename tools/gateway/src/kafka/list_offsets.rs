@@ -40,7 +40,7 @@ pub(super) async fn list_offsets(
     let topics = request.topics.into_iter().map(|ListOffsetsTopic { name, partitions, .. }| async move {
         let (_permit, mut responses) = (permits.acquire().await, Vec::new());
         for partition in partitions {
-            let found = look_up(&connection.user.client, &name, &partition).await;
+            let found = look_up_offset(&connection.user.client, &name, &partition).await;
             let (offset, timestamp) = *found.as_ref().unwrap_or(&(NONE, NONE));
             let response =
                 ListOffsetsPartitionResponse::default().with_partition_index(partition.partition_index);
@@ -54,26 +54,30 @@ pub(super) async fn list_offsets(
 }
 
 /// Returns an offset and the timestamp of its record.
-async fn look_up(client: &Client, topic: &str, partition: &ListOffsetsPartition) -> Result<(i64, i64)> {
+async fn look_up_offset(
+    client: &Client,
+    topic: &str,
+    partition: &ListOffsetsPartition,
+) -> Result<(i64, i64)> {
     check_partition(partition.partition_index)?;
     let bounds = existing_bounds(client, topic).await?;
     match partition.timestamp {
         LATEST => Ok((bounds.end.0 as i64, NONE)),
         EARLIEST => Ok((bounds.first.0 as i64, NONE)),
         ..0 => Err(ResponseError::UnsupportedVersion.into()),
-        wanted => {
-            timeout(SEARCH_TIMEOUT, search(client, topic, wanted, bounds.end)).await.unwrap_or_else(|_| {
+        wanted => timeout(SEARCH_TIMEOUT, search_by_timestamp(client, topic, wanted, bounds.end))
+            .await
+            .unwrap_or_else(|_| {
                 let text =
                     format!("the search by timestamp in topic {topic} timed out: seek to an offset instead");
-                Err(KafkaError::logged(ResponseError::RequestTimedOut, text))
-            })
-        }
+                Err(KafkaError::new_logged(ResponseError::RequestTimedOut, text))
+            }),
     }
 }
 
 /// Finds the first record before `end` whose timestamp is at least `wanted`. Timestamps are not sorted, but none is far
 /// ahead of the time of its append, and the brokers have an index of those times.
-async fn search(client: &Client, topic: &str, wanted: i64, end: Offset) -> Result<(i64, i64)> {
+async fn search_by_timestamp(client: &Client, topic: &str, wanted: i64, end: Offset) -> Result<(i64, i64)> {
     let from = client.offset_at_in(Some(topic), wanted - TIMESTAMP_AHEAD_MS_MAX).await?;
     let mut tail = client.tail_topic(topic, from).await?;
     while let Some(batch) = tail.next_batch_before(end).await? {

@@ -65,17 +65,17 @@ impl KafkaServer {
     ) -> Result<Arc<Self>, ConnectError> {
         let request_timeout = config.request_timeout.min(REQUEST_TIMEOUT);
         let client = Client::connect(&config.clone().with_request_timeout(request_timeout)).await?;
-        let gateways = Arc::new(Gateways::join(&client, address).await);
+        let gateways = Arc::new(Gateways::register(&client, address).await);
         let coordinator = Coordinator::new(client.kv(), Arc::clone(&gateways));
         let users = Users::new(client.clone(), watches_max);
         let server = Arc::new(Self { auth, users, gateways, coordinator, timeline });
         let shared = Arc::clone(&server);
         tokio::spawn(async move {
             tokio::join!(
-                shared.gateways.follow(&client),
+                shared.gateways.track_live_gateways(&client),
                 shared.coordinator.run(),
                 stored::verify_periodically(&client),
-                produce::expiry::run(&client)
+                produce::expiry::run_expiry_sweeps(&client)
             )
         });
         Ok(server)
@@ -83,7 +83,7 @@ impl KafkaServer {
 
     /// Ends this gateway's registration, so that the others take over at once.
     pub(crate) async fn close(&self) {
-        self.users.gateway.client.clone().close_without_flush().await;
+        self.users.gateway_user.client.clone().close_without_flush().await;
     }
 }
 

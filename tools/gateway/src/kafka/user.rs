@@ -31,23 +31,23 @@ pub(super) struct User {
     /// The sessions for producers that are not idempotent.
     pub(super) sessions: SessionPool,
     /// The memory budget for requests. One permit is 1 KiB.
-    pub(super) memory: Arc<Semaphore>,
+    pub(super) request_memory_budget: Arc<Semaphore>,
     /// One permit for each large request that is being received.
-    pub(super) large_requests: Semaphore,
+    pub(super) large_request_permits: Semaphore,
     /// Counts the tails that wait for new records.
     pub(super) watches: WatchLimit,
 }
 
 impl User {
     fn new(name: Option<Arc<str>>, client: Client, watches_max: u16) -> Arc<Self> {
-        let memory = Arc::new(Semaphore::new(BODIES_KIB_PER_USER));
+        let request_memory_budget = Arc::new(Semaphore::new(BODIES_KIB_PER_USER));
         Arc::new(Self {
             name,
             kv: client.kv(),
             client,
             sessions: SessionPool::default(),
-            memory,
-            large_requests: Semaphore::new(LARGE_REQUESTS_MAX),
+            request_memory_budget,
+            large_request_permits: Semaphore::new(LARGE_REQUESTS_MAX),
             watches: WatchLimit::new(watches_max),
         })
     }
@@ -56,7 +56,7 @@ impl User {
 /// The users that have authenticated, and the gateway itself.
 #[derive(Debug)]
 pub(super) struct Users {
-    pub(super) gateway: Arc<User>,
+    pub(super) gateway_user: Arc<User>,
     by_name: PerPrincipal<Arc<User>>,
 }
 
@@ -64,7 +64,7 @@ impl Users {
     pub(super) fn new(client: Client, watches_max: u16) -> Self {
         Self {
             by_name: PerPrincipal::new(client.config().clone()),
-            gateway: User::new(None, client, watches_max),
+            gateway_user: User::new(None, client, watches_max),
         }
     }
 
@@ -72,7 +72,9 @@ impl Users {
     pub(super) async fn get(&self, name: Arc<str>) -> Result<Arc<User>> {
         let user = self
             .by_name
-            .get(&name, |client| User::new(Some(Arc::clone(&name)), client, self.gateway.watches.max))
+            .get_or_connect(&name, |client| {
+                User::new(Some(Arc::clone(&name)), client, self.gateway_user.watches.max)
+            })
             .await;
         user.map_err(|error| KafkaError::unavailable(error_chain(&error)))
     }
@@ -83,7 +85,7 @@ impl Users {
             return Ok(Permissions { user: "".into(), granted: vec![AclPermission::Everything] });
         };
         let keys = kinds::ACL_RULE.range(name);
-        let stored = self.gateway.kv.all(RangeQuery::new(keys).keys_only()).await?.page.items;
+        let stored = self.gateway_user.kv.all(RangeQuery::new(keys).keys_only()).await?.page.items;
         let rules = stored.iter().filter_map(|item| Some(AclRule::from_key(&item.key)?.1));
         let mut granted: Vec<_> = rules.flat_map(|rule| rule.permissions()).collect();
         // A gateway never acts on behalf of an administrator.
@@ -103,7 +105,7 @@ pub(super) struct Permissions {
 
 impl Permissions {
     pub(super) fn allows(&self, rule: &AclRule) -> bool {
-        rule.permissions().iter().all(|wanted| self.granted.iter().any(|granted| granted.covers(wanted)))
+        rule.permissions().iter().all(|wanted| self.granted.iter().any(|granted| granted.implies(wanted)))
     }
 
     pub(super) fn allows_topic(&self, access: TopicAccess, topic: &str) -> bool {
@@ -126,7 +128,7 @@ impl Permissions {
             "{user} has no ACL rule for the topic {topic}: run `sequor access grant {user} 'read topic:{topic}'` \
              for a consumer, or grant `append topic:{topic}` to a producer"
         );
-        Err(KafkaError::logged(ResponseError::TopicAuthorizationFailed, text))
+        Err(KafkaError::new_logged(ResponseError::TopicAuthorizationFailed, text))
     }
 
     /// Returns `TopicAuthorizationFailed` unless the user's rules imply this one.
@@ -136,6 +138,6 @@ impl Permissions {
         }
         let user = &self.user;
         let text = format!("{user} lacks an ACL rule: run `sequor access grant {user} '{rule}'`");
-        Err(KafkaError::logged(ResponseError::TopicAuthorizationFailed, text))
+        Err(KafkaError::new_logged(ResponseError::TopicAuthorizationFailed, text))
     }
 }

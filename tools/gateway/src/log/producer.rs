@@ -123,7 +123,8 @@ pub(super) async fn append(
 ) -> Result<(AppendResponse, u64), HttpError> {
     let ProducerSeq { epoch, sequence, .. } = *request;
     for _ in 0..ATTEMPTS_MAX {
-        let producer = client.lookup(&*request.producer).await.map_err(HttpError::from_read_error)?;
+        let producer =
+            client.producers().get(&*request.producer).await.map_err(HttpError::from_read_error)?;
         let next = check_order(producer.as_ref(), request)?;
         let is_retry = sequence < next;
         let has_room = |producer: &ProducerInfo| {
@@ -147,7 +148,9 @@ pub(super) async fn append(
         };
         let first = match (sequence + 1..=next).rev().zip(producer.batches.iter().rev()).last() {
             _ if !is_retry => producer.next,
-            Some((after, stored)) if after == sequence + 1 && stored.count as usize == batch.count() => {
+            Some((after, stored))
+                if after == sequence + 1 && stored.count as usize == batch.record_count() =>
+            {
                 stored.first
             }
             Some((after, _)) if after == sequence + 1 => return Err(sequence_reused(request)),

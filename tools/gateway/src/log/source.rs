@@ -109,11 +109,11 @@ impl Source {
 }
 
 pub(super) fn topic_not_found(topic: Option<&str>) -> HttpError {
-    HttpError::new(404, TopicError::NotFound.for_topic(topic.unwrap_or_default()).to_string())
+    HttpError::new(404, TopicError::NotFound.into_rejection(topic.unwrap_or_default()).to_string())
 }
 
 pub(super) fn topic_deleted(topic: Option<&str>) -> HttpError {
-    HttpError::new(410, TopicError::Deleted.for_topic(topic.unwrap_or_default()).to_string())
+    HttpError::new(410, TopicError::Deleted.into_rejection(topic.unwrap_or_default()).to_string())
 }
 
 pub(super) fn trimmed(first: u64) -> HttpError {

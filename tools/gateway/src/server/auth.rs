@@ -60,7 +60,7 @@ pub(crate) struct Authenticator {
 /// A bearer token and its principal. Only the token's digest is kept.
 #[derive(Debug)]
 struct BearerToken {
-    name: Arc<str>,
+    principal: Arc<str>,
     digest: [u8; 32],
 }
 
@@ -69,7 +69,7 @@ struct BearerToken {
 pub(crate) struct ConnectionAuth {
     is_authenticated: Arc<AtomicBool>,
     /// The principal of the client's certificate.
-    certified: Option<AuthenticatedUser>,
+    certificate_user: Option<AuthenticatedUser>,
 }
 
 /// Checks that a gateway can act on behalf of a principal with this name.
@@ -86,8 +86,8 @@ pub(super) fn check_principal(name: &str) -> Result<(), String> {
 }
 
 impl ConnectionAuth {
-    pub(crate) fn new(certified: Option<AuthenticatedUser>) -> Self {
-        Self { is_authenticated: Arc::new(certified.is_some().into()), certified }
+    pub(crate) fn new(certificate_user: Option<AuthenticatedUser>) -> Self {
+        Self { is_authenticated: Arc::new(certificate_user.is_some().into()), certificate_user }
     }
 
     /// Returns the principal of the client's certificate, unless a foreign web page has sent the request: a browser
@@ -97,7 +97,7 @@ impl ConnectionAuth {
             Some(site) => site != "same-origin" && site != "none",
             None => headers.contains_key(header::ORIGIN),
         };
-        self.certified.clone().filter(|_| !is_foreign)
+        self.certificate_user.clone().filter(|_| !is_foreign)
     }
     /// Records that the client has authenticated, or does not need to, so that its connection may stay open.
     pub(crate) fn mark_authenticated(&self) {
@@ -111,7 +111,7 @@ impl ConnectionAuth {
 
 impl Authenticator {
     /// Returns an authenticator that accepts only client certificates.
-    pub(crate) fn without_tokens() -> Self {
+    pub(crate) fn certificates_only() -> Self {
         Self { tokens: Some(Arc::default()) }
     }
     /// Loads a file with a name and a token on each line. Empty lines and lines that start with `#` are ignored.
@@ -137,11 +137,11 @@ impl Authenticator {
                 }
                 [name, token] => {
                     check_principal(name).map_err(|reason| invalid(&reason))?;
-                    let digest = digest_of(token);
-                    if tokens.iter().any(|known| known.digest == digest && *known.name != *name) {
+                    let digest = token_digest(token);
+                    if tokens.iter().any(|known| known.digest == digest && *known.principal != *name) {
                         return Err(invalid("another name has this token"));
                     }
-                    tokens.push(BearerToken { name: name.into(), digest });
+                    tokens.push(BearerToken { principal: name.into(), digest });
                 }
                 _ => return Err(invalid("expected a name and a token")),
             }
@@ -194,12 +194,12 @@ impl Authenticator {
 
     /// Returns the principal that `token` belongs to, if any.
     pub(crate) fn find_principal(&self, token: &str) -> Option<AuthenticatedUser> {
-        let digest = digest_of(token.trim());
+        let digest = token_digest(token.trim());
         // Compare all tokens in constant time, so that the timing reveals nothing.
         let mut caller = None;
         for known in self.tokens.iter().flat_map(|tokens| tokens.iter()) {
             if bool::from(known.digest.ct_eq(&digest)) {
-                caller = Some(AuthenticatedUser(Arc::clone(&known.name)));
+                caller = Some(AuthenticatedUser(Arc::clone(&known.principal)));
             }
         }
         caller
@@ -248,7 +248,7 @@ impl Authenticator {
 
     /// Authenticates a request, passes it to the handler if it is allowed, and adds the security and CORS headers to
     /// the response. A request for which `needs_token` is false must still pass the checks of a gateway without tokens.
-    pub(crate) async fn intercept(
+    pub(crate) async fn authenticate_and_handle(
         &self,
         connection: &ConnectionAuth,
         mut request: Request,
@@ -278,7 +278,7 @@ impl Authenticator {
         // The ACL rejection of a caller is changed from 424 to 403 below, except for producer requests: the official
         // producer clients treat 403 as a stale epoch, and would keep bumping their epoch.
         let missing = response.extensions().get::<MissingPermission>().filter(|_| !has_producer_id);
-        if missing.zip(name).is_some_and(|(missing, AuthenticatedUser(name))| missing.client == *name) {
+        if missing.zip(name).is_some_and(|(missing, AuthenticatedUser(name))| missing.principal == *name) {
             *response.status_mut() = StatusCode::FORBIDDEN;
         }
         let headers = response.headers_mut();
@@ -314,7 +314,7 @@ fn ensure_host_header(request: &mut Request) {
     }
 }
 
-fn digest_of(token: &str) -> [u8; 32] {
+fn token_digest(token: &str) -> [u8; 32] {
     digest(&SHA256, token.as_bytes()).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 

@@ -19,21 +19,21 @@ use crate::server::response::ResponseBuilder;
 #[derive(Clone, Debug)]
 pub(crate) struct MissingPermission {
     /// The principal that lacks the permission: the sender of the request, or the gateway.
-    pub(crate) client: String,
+    pub(crate) principal: String,
 }
 
 /// An HTTP error response, with the reason why a request failed.
 #[derive(Clone, Debug)]
 pub(crate) struct HttpError {
     response: Box<ResponseBuilder>,
-    text: String,
+    message: String,
     missing_permission: Option<MissingPermission>,
 }
 
 impl HttpError {
     pub(crate) fn new(status: u16, text: impl Into<String>) -> Self {
         let status = StatusCode::from_u16(status).expect("the status is a valid HTTP status code");
-        Self { response: ResponseBuilder::new(status).into(), text: text.into(), missing_permission: None }
+        Self { response: ResponseBuilder::new(status).into(), message: text.into(), missing_permission: None }
     }
 
     /// Returns 400: the request is malformed.
@@ -54,7 +54,7 @@ impl HttpError {
         else {
             return None;
         };
-        let missing_permission = Some(MissingPermission { client: client.clone() });
+        let missing_permission = Some(MissingPermission { principal: client.clone() });
         Some(Self { missing_permission, ..Self::new(424, rejected.to_string()) })
     }
 
@@ -121,7 +121,7 @@ impl IntoResponse for HttpError {
             .response
             .with_header("content-type", "text/plain; charset=utf-8")
             .with_header("cache-control", "no-store");
-        let mut response = response.build((self.text + "\n").into());
+        let mut response = response.build((self.message + "\n").into());
         if let Some(missing) = self.missing_permission {
             response.extensions_mut().insert(missing);
         }
@@ -143,5 +143,5 @@ fn broker_rejection(error: &KvError) -> Option<&BrokerRejection> {
 
 /// Formats an error with its chain of causes.
 pub(crate) fn error_chain(error: &(dyn Error + 'static)) -> String {
-    [vec![error.to_string()], exit_codes::causes(error)].concat().join(": ")
+    [vec![error.to_string()], exit_codes::cause_messages(error)].concat().join(": ")
 }

@@ -102,7 +102,7 @@ pub(crate) async fn serve(
         };
         // Responses are small and latency-sensitive.
         let _ignored = socket.set_nodelay(true);
-        let tls = tls.as_mut().map(ReloadingAcceptor::current);
+        let tls = tls.as_mut().map(ReloadingAcceptor::current_acceptor);
         let stopping = shutdown.subscribe();
         tokio::spawn(async move {
             let (certified, socket): (_, Box<dyn ClientSocket>) = match tls {

@@ -30,7 +30,7 @@ impl<T: Clone> PerPrincipal<T> {
     }
 
     /// Returns the value of a principal. The first successful call connects to the brokers, and calls `build`.
-    pub(crate) async fn get(
+    pub(crate) async fn get_or_connect(
         &self,
         name: &Arc<str>,
         build: impl FnOnce(Client) -> T,

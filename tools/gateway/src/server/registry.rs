@@ -22,28 +22,28 @@ const ATTEMPTS_PER_TTL: u32 = 6;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Registry {
     /// What a gateway is to the clients of that protocol, such as "an etcd member".
-    pub(crate) role: &'static str,
+    pub(crate) role_description: &'static str,
     /// The name of the lock within [`NAMESPACE`].
-    pub(crate) lock: &'static str,
+    pub(crate) lock_name: &'static str,
     /// How long a dead gateway stays registered.
     pub(crate) ttl: Duration,
 }
 
 impl Registry {
     /// Starts a task that keeps this gateway registered, and waits for its first attempt.
-    pub(crate) async fn join(self, client: Client, address: String) {
+    pub(crate) async fn register_gateway(self, client: Client, address: String) {
         let (attempted, first_attempt) = oneshot::channel::<()>();
         tokio::spawn(async move {
             let mut attempted = Some(attempted);
             loop {
                 let slot = client
-                    .lock(NAMESPACE.lock_name(self.lock))
+                    .lock(NAMESPACE.lock_name(self.lock_name))
                     .allow_reserved_name()
                     .slots(GATEWAYS_MAX)
                     .ttl(self.ttl);
                 let slot = slot.value(address.clone()).acquire().await;
                 if let (Some(_), Err(error)) = (attempted.take(), &slot) {
-                    let (role, error) = (self.role, error_chain(error));
+                    let (role, error) = (self.role_description, error_chain(error));
                     tracing::warn!(
                         "cannot register this gateway, so others will not list it as {role}: {error}"
                     );
@@ -58,8 +58,8 @@ impl Registry {
     }
 
     /// Returns the addresses of the registered gateways, oldest first.
-    pub(crate) async fn addresses(self, client: &Client) -> Result<Vec<String>, KvError> {
-        let holders = client.holders(&NAMESPACE.lock_name(self.lock)).await?;
+    pub(crate) async fn gateway_addresses(self, client: &Client) -> Result<Vec<String>, KvError> {
+        let holders = client.locks().holders(&NAMESPACE.lock_name(self.lock_name)).await?;
         let addresses = holders.iter().map(|holder| String::from_utf8_lossy(&holder.value).into_owned());
         // A gateway that was killed and restarted holds two slots until the old one expires.
         let mut seen = BTreeSet::new();
@@ -67,7 +67,7 @@ impl Registry {
     }
 
     /// Returns the keys that change when a gateway joins or leaves.
-    pub(crate) fn keys(self) -> KeyRange {
-        kinds::LOCK_ENTRY.range(&NAMESPACE.lock_name(self.lock))
+    pub(crate) fn registration_keys(self) -> KeyRange {
+        kinds::LOCK_ENTRY.range(&NAMESPACE.lock_name(self.lock_name))
     }
 }

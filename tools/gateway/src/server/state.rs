@@ -41,7 +41,7 @@ impl GatewayState {
 
         let build =
             |client| User::new(Some(Arc::clone(&name)), client, own.watches.max, own.body_memory.for_user());
-        self.users.get(&name, build).await.map_err(|error| {
+        self.users.get_or_connect(&name, build).await.map_err(|error| {
             let error = error_chain(&error);
             HttpError::unavailable(format!("nothing was done: the cluster cannot be reached: {error}"))
         })

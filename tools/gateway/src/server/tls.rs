@@ -29,12 +29,14 @@ pub(crate) struct TlsPaths {
 /// The inode, size and change time of each file, or `None` for a file that is missing.
 type FileVersions = Vec<Option<(u64, u64, i64, i64)>>;
 
-fn invalid(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
+fn invalid_file_error(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()))
 }
 
 fn read_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    CertificateDer::pem_file_iter(path).and_then(Iterator::collect).map_err(|error| invalid(path, &error))
+    CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect)
+        .map_err(|error| invalid_file_error(path, &error))
 }
 
 impl TlsPaths {
@@ -55,20 +57,21 @@ impl TlsPaths {
             Some(path) => {
                 let mut roots = RootCertStore::empty();
                 for ca in read_certificates(path)? {
-                    roots.add(ca).map_err(|error| invalid(path, &error))?;
+                    roots.add(ca).map_err(|error| invalid_file_error(path, &error))?;
                 }
                 // A client without a certificate can still use a bearer token.
                 let builder =
                     WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
-                builder.allow_unauthenticated().build().map_err(|error| invalid(path, &error))?
+                builder.allow_unauthenticated().build().map_err(|error| invalid_file_error(path, &error))?
             }
         };
         let chain = read_certificates(&self.cert)?;
-        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|error| invalid(&self.key, &error))?;
+        let key =
+            PrivateKeyDer::from_pem_file(&self.key).map_err(|error| invalid_file_error(&self.key, &error))?;
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .and_then(|config| config.with_client_cert_verifier(verifier).with_single_cert(chain, key))
-            .map_err(|error| invalid(&self.cert, &error))?;
+            .map_err(|error| invalid_file_error(&self.cert, &error))?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Ok(TlsAcceptor::from(Arc::new(config)))
     }
@@ -90,7 +93,7 @@ impl ReloadingAcceptor {
 
     /// Returns the acceptor for a new connection. While the files are invalid, as they are between the renewal of the
     /// certificate and that of its key, it is the last valid one.
-    pub(super) fn current(&mut self) -> TlsAcceptor {
+    pub(super) fn current_acceptor(&mut self) -> TlsAcceptor {
         let versions = self.paths.versions();
         if versions != self.versions {
             self.versions = versions;

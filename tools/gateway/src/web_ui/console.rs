@@ -7,7 +7,7 @@ use axum::{
     response::Response,
 };
 use sequor_cli_common::{
-    cluster_monitor::excerpt,
+    cluster_monitor::printable_excerpt,
     exit_codes::{CliError, CliExitCode},
     record_json::RecordJson,
 };
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use super::{
     live_view::{READ_TIMEOUT, format_value},
-    parameter,
+    query_parameter,
 };
 use crate::server::{error_response::HttpError, response::ResponseBuilder};
 
@@ -31,12 +31,12 @@ const ROWS_MAX: u32 = 25;
 ///
 /// # Errors
 /// 400 for an invalid parameter, 403 if the viewer lacks an ACL rule, and 503 if the read fails.
-pub(crate) async fn console(client: &Client, request: Request) -> Result<Response, HttpError> {
+pub(crate) async fn serve_console(client: &Client, request: Request) -> Result<Response, HttpError> {
     if request.method() != Method::GET {
         return Err(HttpError::new(405, "this endpoint supports only GET").with_header("allow", "GET"));
     }
     let query = request.uri().query().unwrap_or_default();
-    let text = |name| parameter(query, name, TOPIC_NAME_BYTES_MAX);
+    let text = |name| query_parameter(query, name, TOPIC_NAME_BYTES_MAX);
     let number = |name| match text(name)? {
         digits if digits.is_empty() => Ok(None),
         digits => {
@@ -48,10 +48,10 @@ pub(crate) async fn console(client: &Client, request: Request) -> Result<Respons
     let topic = Some(&*topic).filter(|topic| !topic.is_empty());
     let read = async {
         match &*view {
-            "topics" => Some(topics(client, &prefix, from).await),
-            "groups" => Some(groups(client, &prefix, &from).await),
-            "records" => Some(records(client, topic, offset, time_ms).await),
-            "record" => Some(record(client, topic, offset?).await),
+            "topics" => Some(list_topics(client, &prefix, from).await),
+            "groups" => Some(list_groups(client, &prefix, &from).await),
+            "records" => Some(read_record_page(client, topic, offset, time_ms).await),
+            "record" => Some(read_full_record(client, topic, offset?).await),
             _ => None,
         }
     };
@@ -69,16 +69,16 @@ pub(crate) async fn console(client: &Client, request: Request) -> Result<Respons
     Ok(response.with_header("cache-control", "no-store").build(page.to_string().into()))
 }
 
-async fn topics(client: &Client, prefix: &str, from: String) -> Result<Value, CliError> {
+async fn list_topics(client: &Client, prefix: &str, from: String) -> Result<Value, CliError> {
     let page = client.call(ListTopicsRequest { from: from.max(prefix.to_owned()), limit: ROWS_MAX }).await?;
     let rows = page.topics.iter().filter(|topic| topic.name.starts_with(prefix)).map(|topic| {
-        json!({ "name": topic.name, "records": topic.records(), "end": topic.end.0, "written_ms": topic.last_write_ms })
+        json!({ "name": topic.name, "records": topic.record_count(), "end": topic.end.0, "written_ms": topic.last_write_ms })
     });
     Ok(json!({ "rows": rows.collect::<Vec<_>>(), "next": page.next.filter(|next| next.starts_with(prefix)) }))
 }
 
-async fn groups(client: &Client, prefix: &str, from: &str) -> Result<Value, CliError> {
-    let mut lags = client.lags().await?;
+async fn list_groups(client: &Client, prefix: &str, from: &str) -> Result<Value, CliError> {
+    let mut lags = client.groups().lags().await?;
     lags.retain(|lag| lag.group.name.starts_with(prefix) && *lag.group.name >= *from);
     lags.sort_by(|one, other| one.group.name.cmp(&other.group.name));
     let rows = lags.iter().take(ROWS_MAX as usize).map(|lag| {
@@ -96,7 +96,7 @@ async fn groups(client: &Client, prefix: &str, from: &str) -> Result<Value, CliE
 }
 
 /// Returns the page that starts at an offset or a time. By default, it is the last page.
-async fn records(
+async fn read_record_page(
     client: &Client,
     topic: Option<&str>,
     offset: Option<u64>,
@@ -113,11 +113,11 @@ async fn records(
             "offset": record.offset.0,
             "topic": record.topic.as_ref().map(|topic| &*topic.name),
             "timestamp": record.timestamp,
-            "key": record.key.as_deref().map(excerpt),
+            "key": record.key.as_deref().map(printable_excerpt),
             "value": record.value.as_deref().map(format_value),
         })
     };
-    let rows = read(client, topic, from, end.min(from.plus(ROWS_MAX.into())), row).await?;
+    let rows = read_record_range(client, topic, from, end.min(from.plus(ROWS_MAX.into())), row).await?;
     let exists = topic.is_none() || topic_id.is_some();
     Ok(
         json!({ "rows": rows, "first": first.0, "end": end.0, "from": from.0, "size": ROWS_MAX, "exists": exists }),
@@ -125,16 +125,16 @@ async fn records(
 }
 
 /// Returns a whole record, or null if there is none at this offset.
-async fn record(client: &Client, topic: Option<&str>, offset: u64) -> Result<Value, CliError> {
+async fn read_full_record(client: &Client, topic: Option<&str>, offset: u64) -> Result<Value, CliError> {
     let (bounds, offset) = (client.bounds(topic).await?, Offset(offset));
     if !(bounds.first..bounds.end).contains(&offset) {
         return Ok(Value::Null);
     }
     let whole = |record: TailRecord| json!(RecordJson::new(&record));
-    Ok(read(client, topic, offset, offset.plus(1), whole).await?.pop().unwrap_or_default())
+    Ok(read_record_range(client, topic, offset, offset.plus(1), whole).await?.pop().unwrap_or_default())
 }
 
-async fn read(
+async fn read_record_range(
     client: &Client,
     topic: Option<&str>,
     from: Offset,

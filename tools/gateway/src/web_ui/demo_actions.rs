@@ -19,7 +19,11 @@ const PRESS_BYTES_MAX: usize = 8 << 10;
 
 impl WebUi {
     /// Forwards a button press to `sequor dev` and returns its response.
-    pub(crate) async fn press(&self, user: &User, request: Request) -> Result<Response, HttpError> {
+    pub(crate) async fn forward_button_press(
+        &self,
+        user: &User,
+        request: Request,
+    ) -> Result<Response, HttpError> {
         let Some(dir) = &self.dev_dir else {
             return Err(HttpError::new(
                 404,

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::{
     key_browser::{ROWS_MAX, decode_key_id},
     live_view::READ_TIMEOUT,
-    parameter,
+    query_parameter,
 };
 use crate::server::{error_response::HttpError, response::ResponseBuilder};
 
@@ -26,16 +26,26 @@ use crate::server::{error_response::HttpError, response::ResponseBuilder};
 const DIGITS_MAX: usize = 20;
 
 /// Responds with the value of the record at `?offset=N`, or of a key at `?key=ID&revision=N`, as escaped text.
-pub(crate) async fn full_value(client: &Client, request: Request) -> Result<Response, HttpError> {
+pub(crate) async fn serve_full_value(client: &Client, request: Request) -> Result<Response, HttpError> {
     if request.method() != Method::GET {
         return Err(HttpError::new(405, "this endpoint supports only GET").with_header("allow", "GET"));
     }
     let query = request.uri().query().unwrap_or_default();
-    let value = match decode_key_id(&parameter(query, "key", 2 * KEY_BYTES_MAX)?)? {
+    let value = match decode_key_id(&query_parameter(query, "key", 2 * KEY_BYTES_MAX)?)? {
         Some(key) => {
-            timeout(READ_TIMEOUT, key_value(client, key, Revision(number(query, "revision")?))).await
+            timeout(
+                READ_TIMEOUT,
+                read_key_value(client, key, Revision(numeric_query_parameter(query, "revision")?)),
+            )
+            .await
         }
-        None => timeout(READ_TIMEOUT, record_value(client, Offset(number(query, "offset")?))).await,
+        None => {
+            timeout(
+                READ_TIMEOUT,
+                read_record_value(client, Offset(numeric_query_parameter(query, "offset")?)),
+            )
+            .await
+        }
     };
     let text = value
         .map_err(|_| HttpError::unavailable("no response from a leader"))?
@@ -51,28 +61,32 @@ pub(crate) async fn full_value(client: &Client, request: Request) -> Result<Resp
     Ok(response.with_header("cache-control", "no-store").build(text.into()))
 }
 
-fn number(query: &str, name: &str) -> Result<u64, HttpError> {
-    let digits = parameter(query, name, DIGITS_MAX)?;
+fn numeric_query_parameter(query: &str, name: &str) -> Result<u64, HttpError> {
+    let digits = query_parameter(query, name, DIGITS_MAX)?;
     digits.parse().map_err(|_| HttpError::malformed(format!("`{name}` must be a number")))
 }
 
-async fn record_value(client: &Client, offset: Offset) -> Result<Option<String>, CliError> {
+async fn read_record_value(client: &Client, offset: Offset) -> Result<Option<String>, CliError> {
     let bounds = client.end().await?;
     if !(bounds.first..bounds.end).contains(&offset) {
         return Ok(None);
     }
     let mut tail = client.tail_filtered(offset, RecordFilter::default()).await?;
     let batch = tail.next_batch_before(offset.plus(1)).await?;
-    Ok(batch.and_then(|batch| batch.borrowed_records().next()?.value.map(printable)))
+    Ok(batch.and_then(|batch| batch.borrowed_records().next()?.value.map(to_printable_text)))
 }
 
-async fn key_value(client: &Client, key: Vec<u8>, revision: Revision) -> Result<Option<String>, CliError> {
+async fn read_key_value(
+    client: &Client,
+    key: Vec<u8>,
+    revision: Revision,
+) -> Result<Option<String>, CliError> {
     // A read at the revision would fail after a compaction, even if the key still has this value.
     let history = client.kv().history(key, None, ROWS_MAX).await?;
     let item = history.page.items.iter().find(|item| item.modified == revision);
-    Ok(item.and_then(|item| item.value.as_deref().map(printable)))
+    Ok(item.and_then(|item| item.value.as_deref().map(to_printable_text)))
 }
 
-fn printable(value: &[u8]) -> String {
+fn to_printable_text(value: &[u8]) -> String {
     sanitize_lines(&String::from_utf8_lossy(value))
 }

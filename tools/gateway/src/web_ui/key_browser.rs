@@ -2,7 +2,7 @@
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures_util::{FutureExt as _, future::BoxFuture};
-use sequor_cli_common::{cluster_monitor::excerpt, exit_codes::CliError};
+use sequor_cli_common::{cluster_monitor::printable_excerpt, exit_codes::CliError};
 use sequor_client::{Client, KeyRange, KeyValue, RangeQuery, WatchEvent, WatchQuery};
 use serde::Serialize;
 
@@ -17,13 +17,13 @@ pub(super) const ROWS_MAX: u32 = 30;
 pub(super) struct KeyFilter {
     prefix: String,
     /// The key whose history is shown.
-    key: Option<Vec<u8>>,
+    history_key: Option<Vec<u8>>,
 }
 
 impl KeyFilter {
     /// Creates a filter. `id` is empty, or the `id` of a row that was sent earlier.
     pub(super) fn new(prefix: String, id: &str) -> Result<Self, HttpError> {
-        Ok(Self { prefix, key: decode_key_id(id)? })
+        Ok(Self { prefix, history_key: decode_key_id(id)? })
     }
 }
 
@@ -60,7 +60,7 @@ impl KeyRow {
     fn from_key_value(item: &KeyValue) -> Self {
         Self {
             id: URL_SAFE_NO_PAD.encode(&item.key),
-            key: excerpt(&item.key),
+            key: printable_excerpt(&item.key),
             value: item.value.as_deref().map(format_value),
             revision: item.modified.0,
             version: item.version,
@@ -82,7 +82,7 @@ impl WebUiView for KeysView {
         let read = kv.range(RangeQuery::new(keys.clone()).limit(ROWS_MAX)).await?;
         let rows = read.page.items.iter().map(KeyRow::from_key_value).collect();
         let has_more = read.page.rest.is_some();
-        let history = match &choice.key {
+        let history = match &choice.history_key {
             Some(key) => kv.history(key.clone(), None, ROWS_MAX).await?.page.items,
             None => Vec::new(),
         };

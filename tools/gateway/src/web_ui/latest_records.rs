@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use futures_util::{FutureExt as _, future::BoxFuture};
-use sequor_cli_common::{cluster_monitor::excerpt, exit_codes::CliError};
+use sequor_cli_common::{cluster_monitor::printable_excerpt, exit_codes::CliError};
 use sequor_client::{
     Client, TailBatch,
     protocol::{LogBounds, Offset, RecordFilter},
@@ -78,7 +78,7 @@ impl WebUiView for RecordsView {
             batches.drain(..batches.len().saturating_sub(ROWS_MAX));
         }
         self.next = tail.position();
-        let mut found: Vec<_> = batches.iter().rev().flat_map(last_rows).take(ROWS_MAX).collect();
+        let mut found: Vec<_> = batches.iter().rev().flat_map(newest_record_rows).take(ROWS_MAX).collect();
         found.reverse();
         self.records.extend(found);
         self.records.drain(..self.records.len().saturating_sub(ROWS_MAX));
@@ -88,7 +88,7 @@ impl WebUiView for RecordsView {
 }
 
 /// Returns the last records of a batch, newest first.
-fn last_rows(batch: &TailBatch) -> Vec<RecordRow> {
+fn newest_record_rows(batch: &TailBatch) -> Vec<RecordRow> {
     let count = usize::try_from(batch.end_offset().0 - batch.first_offset.0).unwrap_or(usize::MAX);
     let last = (batch.first_offset.0..).zip(batch.borrowed_records()).skip(count.saturating_sub(ROWS_MAX));
     let first_sequence = batch.batch.first_sequence().0 + u64::from(batch.skip);
@@ -96,9 +96,9 @@ fn last_rows(batch: &TailBatch) -> Vec<RecordRow> {
         .map(|(offset, record)| RecordRow {
             offset,
             timestamp_ms: record.timestamp,
-            producer: excerpt(batch.producer.as_bytes()),
+            producer: printable_excerpt(batch.producer.as_bytes()),
             sequence: first_sequence + (offset - batch.first_offset.0),
-            key: record.key.map(excerpt),
+            key: record.key.map(printable_excerpt),
             value: record.value.map(format_value),
         })
         .collect();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use sequor_cli_common::{
-    cluster_monitor::excerpt,
+    cluster_monitor::printable_excerpt,
     exit_codes::{CliError, CliExitCode},
     terminal::humanize::format_count,
 };
@@ -45,7 +45,7 @@ pub(super) trait WebUiView: Default + Serialize + Send {
 /// Formats the value of a record or key for display.
 pub(super) fn format_value(bytes: &[u8]) -> String {
     match str::from_utf8(bytes) {
-        Ok(_) => excerpt(bytes),
+        Ok(_) => printable_excerpt(bytes),
         Err(_) => format!("(binary: {})", format_count(bytes.len() as u64, "byte")),
     }
 }
@@ -59,14 +59,14 @@ pub(super) async fn publish_view<S: WebUiView>(
 ) {
     let mut view = S::default();
     loop {
-        let timed_out = |_| Err(CliExitCode::Unreachable.because("no response from a leader"));
+        let timed_out = |_| Err(CliExitCode::Unreachable.with_message("no response from a leader"));
         let result = timeout(READ_TIMEOUT, view.refresh(&client, &selection)).await.unwrap_or_else(timed_out);
         if let Err(CliError::Message { exit: CliExitCode::NotAllowed, .. }) = result {
             view = S::default();
         }
         let mut view_json = json!(view);
         view_json["error"] =
-            result.as_ref().err().map(|failure| excerpt(failure.to_string().as_bytes())).into();
+            result.as_ref().err().map(|failure| printable_excerpt(failure.to_string().as_bytes())).into();
         let next = json_line(&json!({ S::NAME: view_json }));
         sender.send_if_modified(|last| std::mem::replace(last, next) != *last);
         let pause = match result {

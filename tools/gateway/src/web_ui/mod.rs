@@ -38,9 +38,9 @@ use sequor_client::protocol::limits::{KEY_BYTES_MAX, NAME_BYTES_MAX};
 use tokio::sync::{Notify, watch};
 
 pub(crate) use self::{
-    console::console,
-    full_value::full_value,
-    static_files::{file, is_file},
+    console::serve_console,
+    full_value::serve_full_value,
+    static_files::{is_static_file, serve_static_file},
 };
 use self::{
     key_browser::KeysView, latest_records::RecordsView, live_view::publish_view, shared_feeds::SharedFeeds,
@@ -66,43 +66,47 @@ pub(crate) struct WebUi {
     /// Signals that a button was pressed, so that the overview is refreshed immediately.
     button_pressed: Arc<Notify>,
     /// Overview feeds, by user.
-    overviews: SharedFeeds<Option<Arc<str>>>,
+    overview_feeds: SharedFeeds<Option<Arc<str>>>,
     /// Record feeds, by user and producer name prefix.
-    records: SharedFeeds<(Option<Arc<str>>, String)>,
-    keys: SharedFeeds<(Option<Arc<str>>, key_browser::KeyFilter)>,
+    record_feeds: SharedFeeds<(Option<Arc<str>>, String)>,
+    key_feeds: SharedFeeds<(Option<Arc<str>>, key_browser::KeyFilter)>,
 }
 
 impl WebUi {
     pub(crate) fn new(dev: Option<PathBuf>, is_secure: bool) -> Self {
-        let (pressed, overviews, records, keys) = Default::default();
-        Self { dev_dir: dev, is_secure, button_pressed: pressed, overviews, records, keys }
+        let (pressed, overview_feeds, record_feeds, key_feeds) = Default::default();
+        Self { dev_dir: dev, is_secure, button_pressed: pressed, overview_feeds, record_feeds, key_feeds }
     }
 
     /// Serves the live update stream of one browser tab.
-    pub(crate) fn live(&self, user: &User, request: &Request) -> Result<Response, HttpError> {
+    pub(crate) fn serve_live_updates(&self, user: &User, request: &Request) -> Result<Response, HttpError> {
         if request.method() != Method::GET {
             return Err(
                 HttpError::new(405, "the live update stream supports only GET").with_header("allow", "GET")
             );
         }
         let query = request.uri().query().unwrap_or_default();
-        let producers = parameter(query, "producer", NAME_BYTES_MAX - 1)?;
-        let key = parameter(query, "key", 2 * KEY_BYTES_MAX)?;
-        let keys = key_browser::KeyFilter::new(parameter(query, "prefix", KEY_BYTES_MAX)?, &key)?;
+        let producers = query_parameter(query, "producer", NAME_BYTES_MAX - 1)?;
+        let key = query_parameter(query, "key", 2 * KEY_BYTES_MAX)?;
+        let keys = key_browser::KeyFilter::new(query_parameter(query, "prefix", KEY_BYTES_MAX)?, &key)?;
         let User { name, client, .. } = user;
         let feed_key = (name.clone(), producers.clone());
         let records = self
-            .records
+            .record_feeds
             .subscribe(feed_key, |sender| publish_view::<RecordsView>(client.clone(), producers, sender))?;
         let feed_key = (name.clone(), keys.clone());
-        let keys =
-            self.keys.subscribe(feed_key, |sender| publish_view::<KeysView>(client.clone(), keys, sender))?;
+        let keys = self
+            .key_feeds
+            .subscribe(feed_key, |sender| publish_view::<KeysView>(client.clone(), keys, sender))?;
         let (dev, pressed) = (self.dev_dir.clone(), Arc::clone(&self.button_pressed));
-        let overviews = self.overviews.subscribe(name.clone(), |sender| {
+        let overviews = self.overview_feeds.subscribe(name.clone(), |sender| {
             cluster_status_feed::publish_overviews(client.clone(), dev, pressed, sender)
         })?;
-        let lines = stream::select(lines(overviews), stream::select(lines(records), lines(keys)))
-            .map(Ok::<_, Infallible>);
+        let lines = stream::select(
+            feed_line_stream(overviews),
+            stream::select(feed_line_stream(records), feed_line_stream(keys)),
+        )
+        .map(Ok::<_, Infallible>);
         let response =
             ResponseBuilder::new(StatusCode::OK).with_header("content-type", "application/x-ndjson");
         Ok(response
@@ -113,7 +117,7 @@ impl WebUi {
 }
 
 /// Returns the value of a query parameter, or an empty string if it is absent.
-fn parameter(query: &str, name: &str, bytes_max: usize) -> Result<String, HttpError> {
+fn query_parameter(query: &str, name: &str, bytes_max: usize) -> Result<String, HttpError> {
     let given = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
     let given = percent_decode_str(given.unwrap_or_default()).decode_utf8_lossy().into_owned();
     match given.len() <= bytes_max {
@@ -123,7 +127,7 @@ fn parameter(query: &str, name: &str, bytes_max: usize) -> Result<String, HttpEr
 }
 
 /// Yields the feed's latest line, if any, and then each update.
-fn lines(mut receiver: watch::Receiver<Bytes>) -> impl Stream<Item = Bytes> {
+fn feed_line_stream(mut receiver: watch::Receiver<Bytes>) -> impl Stream<Item = Bytes> {
     if !receiver.borrow().is_empty() {
         receiver.mark_changed();
     }

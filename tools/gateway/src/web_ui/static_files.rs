@@ -47,12 +47,12 @@ fn file_contents(path: &str) -> Option<&'static str> {
 }
 
 /// Returns whether the path is that of a static file.
-pub(crate) fn is_file(path: &str) -> bool {
+pub(crate) fn is_static_file(path: &str) -> bool {
     file_contents(path).is_some()
 }
 
 /// Returns the response to a request for a static file, or `None` if there is no such file.
-pub(crate) fn file(method: &Method, path: &str) -> Option<Response> {
+pub(crate) fn serve_static_file(method: &Method, path: &str) -> Option<Response> {
     let text = file_contents(path)?;
     if !matches!(*method, Method::GET | Method::HEAD) {
         let text = "this path serves the web UI: topics are at /v1/log/TOPIC";

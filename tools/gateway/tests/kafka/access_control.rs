@@ -10,7 +10,7 @@ use sequor_client::TopicRetention;
 use super::{
     groups::Member,
     test_client::*,
-    topics::{create, delete, look_up},
+    topics::{create, delete, partition_count},
 };
 use crate::{
     access_control::{rules, start_with_tokens},
@@ -21,13 +21,16 @@ const TOKENS: &str = "shop 0123456789abcdef0123\nops fedcba9876543210fedc\n";
 
 async fn log_in(gateway: &Gateway, user: &str, password: &str) -> Result<KafkaClient> {
     let mut kafka = KafkaClient::connect(gateway).await;
-    result(
-        kafka.call(1, &SaslHandshakeRequest::default().with_mechanism(text("PLAIN"))).await.error_code,
+    error_code_to_result(
+        kafka
+            .call(1, &SaslHandshakeRequest::default().with_mechanism(to_str_bytes("PLAIN")))
+            .await
+            .error_code,
         (),
     )?;
     let credentials =
         SaslAuthenticateRequest::default().with_auth_bytes(format!("\0{user}\0{password}").into());
-    result(kafka.call(1, &credentials).await.error_code, kafka)
+    error_code_to_result(kafka.call(1, &credentials).await.error_code, kafka)
 }
 
 #[tokio::test]
@@ -48,16 +51,20 @@ async fn each_request_needs_the_documented_rules() {
     let context = cluster.dir().add_client("gateway", CertificateValidity::default()).unwrap();
     let args = [&KAFKA_LISTEN[..], &["--context", context.to_str().unwrap()]].concat();
     let (gateway, _, admin) = start_with_tokens(&cluster, TOKENS, &args).await;
-    admin.allow("gateway", &rules("impersonate shop, gateway *")).await.unwrap();
-    admin.allow("gateway", &rules("read state, topic-group kafka/*, append producer:kafka/*")).await.unwrap();
-    admin.create_topic("secret", TopicRetention::Log).await.unwrap();
-    let grant = async |text| admin.allow("shop", &rules(text)).await.unwrap();
+    admin.acls().grant("gateway", &rules("impersonate shop, gateway *")).await.unwrap();
+    admin
+        .acls()
+        .grant("gateway", &rules("read state, topic-group kafka/*, append producer:kafka/*"))
+        .await
+        .unwrap();
+    admin.topics().create("secret", TopicRetention::Log).await.unwrap();
+    let grant = async |text| admin.acls().grant("shop", &rules(text)).await.unwrap();
     let kafka = &mut log_in(&gateway, "shop", "0123456789abcdef0123").await.unwrap();
-    assert_eq!(look_up(kafka, "orders", true).await, Err(TopicAuthorizationFailed));
+    assert_eq!(partition_count(kafka, "orders", true).await, Err(TopicAuthorizationFailed));
     assert_eq!(kafka.produce("orders", ANONYMOUS, &["a"]).await, Err(TopicAuthorizationFailed));
 
     grant("append topic:orders").await;
-    assert_eq!(look_up(kafka, "orders", true).await, Ok(1));
+    assert_eq!(partition_count(kafka, "orders", true).await, Ok(1));
     assert_eq!(kafka.produce("orders", ANONYMOUS, &["a"]).await, Ok(0));
     let denied = kafka.call(8, &produce_request("orders", &records((9, 0, 0), &["b"]))).await;
     let advice = denied.responses[0].partition_responses[0].error_message.clone().unwrap();
@@ -69,7 +76,7 @@ async fn each_request_needs_the_documented_rules() {
 
     assert_eq!(kafka.fetch("orders", 0).await, Err(TopicAuthorizationFailed));
     assert_eq!(Member::join(kafka, "billing").await.err(), Some(GroupAuthorizationFailed));
-    assert_eq!(kafka.committed("billing").await, Err(GroupAuthorizationFailed));
+    assert_eq!(kafka.committed_offset("billing").await, Err(GroupAuthorizationFailed));
     grant("topic-group kafka/billing").await;
     assert_eq!(kafka.commit("billing", ("", -1), 1).await, Err(TopicAuthorizationFailed));
     grant("read topic:orders").await;
@@ -78,10 +85,10 @@ async fn each_request_needs_the_documented_rules() {
     assert!(Member::join(kafka, "billing").await.is_ok());
     assert_eq!(Member::join(kafka, "billing/other").await.err(), Some(GroupAuthorizationFailed));
 
-    admin.allow("gateway", &rules("impersonate ops")).await.unwrap();
-    admin.allow("ops", &rules("read state")).await.unwrap();
+    admin.acls().grant("gateway", &rules("impersonate ops")).await.unwrap();
+    admin.acls().grant("ops", &rules("read state")).await.unwrap();
     let monitor = &mut log_in(&gateway, "ops", "fedcba9876543210fedc").await.unwrap();
-    assert_eq!(monitor.committed("billing").await, Ok((1, String::new())));
+    assert_eq!(monitor.committed_offset("billing").await, Ok((1, String::new())));
     assert_eq!(monitor.commit("billing", ("", -1), 0).await, Err(GroupAuthorizationFailed));
 
     assert_eq!(delete(kafka, "orders").await, Err(TopicAuthorizationFailed));

@@ -20,7 +20,7 @@ async fn kafka_clients_and_native_clients_read_each_others_records() {
     let (_cluster, gateway, native) = start().await;
     let (mut kafka, mut sent) = (KafkaClient::connect(&gateway).await, records(ANONYMOUS, &["value", ""]));
     (sent[0].key, sent[1].value, sent[1].timestamp) = (Some("key".into()), None, 7);
-    sent[0].headers.insert(text("trace"), Some("17".into()));
+    sent[0].headers.insert(to_str_bytes("trace"), Some("17".into()));
     kafka.send(8, &produce_request("t", &sent)).await;
     assert_eq!(kafka.receive_offset().await, Ok(0));
     assert_eq!(kafka.fetch("t", 0).await.unwrap(), sent);
@@ -84,7 +84,7 @@ async fn a_request_does_not_wait_for_the_bytes_of_backlogs_that_it_does_not_read
 #[tokio::test]
 async fn topics_beyond_the_limit_of_watches_are_polled() {
     let cluster = Cluster::start(1).await.unwrap();
-    let gateway = Gateway::start_with(&cluster, &[&KAFKA_LISTEN[..], &["--max-watches", "1"]].concat());
+    let gateway = Gateway::start_with_args(&cluster, &[&KAFKA_LISTEN[..], &["--max-watches", "1"]].concat());
     let (mut first, mut second) =
         (KafkaClient::connect(&gateway).await, KafkaClient::connect(&gateway).await);
     first.produce("t", ANONYMOUS, &["a"]).await.unwrap();
@@ -104,13 +104,13 @@ async fn a_reader_is_told_to_reset_if_its_offset_is_gone() {
     let mut kafka = KafkaClient::connect(&gateway).await;
     assert_eq!(kafka.fetch("t", 0).await, Err(UnknownTopicOrPartition));
     kafka.produce("t", ANONYMOUS, &["a", "b"]).await.unwrap();
-    native.trim_topic("t", Offset(1), UnprocessedPolicy::Reject).await.unwrap();
+    native.topics().trim("t", Offset(1), UnprocessedPolicy::Reject).await.unwrap();
     assert_eq!(kafka.fetch("t", 0).await, Err(OffsetOutOfRange));
     assert_eq!(kafka.fetch("t", 3).await, Err(OffsetOutOfRange));
     assert_eq!(kafka.fetch("t", 1).await.unwrap().len(), 1);
 
-    native.delete_topic("t").await.unwrap();
-    native.create_topic("t", TopicRetention::Log).await.unwrap();
+    native.topics().delete("t").await.unwrap();
+    native.topics().create("t", TopicRetention::Log).await.unwrap();
     kafka.produce("t", ANONYMOUS, &["new", "topic", "here"]).await.unwrap();
     assert_eq!(kafka.fetch("t", 2).await, Err(OffsetOutOfRange), "Kafka would skip two records");
 }
@@ -127,9 +127,14 @@ async fn a_timestamp_finds_the_first_record_in_log_order_that_is_not_older() {
         [(-2, (0, -1)), (-1, (4, -1)), (0, (0, 10)), (20, (1, 40)), (50, (3, 50)), (51, (-1, -1))]
     {
         let partition = ListOffsetsPartition::default().with_timestamp(timestamp);
-        let topic = ListOffsetsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
+        let topic =
+            ListOffsetsTopic::default().with_name(to_topic_name("t")).with_partitions(vec![partition]);
         let found = &kafka.call(5, &ListOffsetsRequest::default().with_topics(vec![topic])).await.topics[0]
             .partitions[0];
-        assert_eq!(result(found.error_code, (found.offset, found.timestamp)), Ok(expected), "{timestamp}");
+        assert_eq!(
+            error_code_to_result(found.error_code, (found.offset, found.timestamp)),
+            Ok(expected),
+            "{timestamp}"
+        );
     }
 }

@@ -17,7 +17,7 @@ use crate::gateway_harness::Gateway;
 #[tokio::test]
 async fn a_retry_through_another_gateway_gets_the_original_offset() {
     let (cluster, first, native) = start().await;
-    let second = Gateway::start_with(&cluster, &KAFKA_LISTEN);
+    let second = Gateway::start_with_args(&cluster, &KAFKA_LISTEN);
     let (mut a, mut b) = (KafkaClient::connect(&first).await, KafkaClient::connect(&second).await);
     assert_eq!(a.produce("t", ANONYMOUS, &["other"]).await, Ok(0));
     for sequence in 0..7 {
@@ -58,7 +58,7 @@ async fn an_unknown_producer_is_prompted_to_start_a_new_epoch_only_when_it_retri
     for (topic, sequence, log_start_offset) in [("t", 5, -1), ("t", 6, -1), ("other", 5, -1), ("t", 5, 0)] {
         let response = kafka.call(8, &produce_request(topic, &records((9, 0, sequence), &["x"]))).await;
         let partition = &response.responses[0].partition_responses[0];
-        assert_eq!(result(partition.error_code, ()), Err(UnknownProducerId));
+        assert_eq!(error_code_to_result(partition.error_code, ()), Err(UnknownProducerId));
         assert_eq!(partition.log_start_offset, log_start_offset, "{topic} {sequence}");
     }
 }
@@ -73,7 +73,7 @@ async fn an_expired_producer_resumes_with_the_earliest_batch_that_it_retries() {
     let old = new - (48 << 47);
     assert_eq!(kafka.produce("t", (new, 0, 5), &["new"]).await, Err(UnknownProducerId));
     assert_eq!(kafka.produce("t", (old, 0, 0), &["a"]).await, Ok(0));
-    assert!(native.delete_producer(&format!("kafka/local/{old}/t")).await.unwrap());
+    assert!(native.producers().delete(&format!("kafka/local/{old}/t")).await.unwrap());
 
     // The batch "b" was lost with a broken connection, so "c" arrives first.
     for (sequence, value) in [(2, "c"), (1, "b"), (2, "c")] {
@@ -103,7 +103,7 @@ async fn a_newer_epoch_starts_at_zero_and_fences_the_older_one() {
 #[tokio::test]
 async fn pipelined_batches_of_many_producers_are_stored_once_and_in_order_across_an_election() {
     let cluster = Cluster::start(3).await.unwrap();
-    let gateway = Gateway::start_with(&cluster, &KAFKA_LISTEN);
+    let gateway = Gateway::start_with_args(&cluster, &KAFKA_LISTEN);
     let values: Vec<_> = (0..100).map(|number| number.to_string()).collect();
     let (cluster, gateway, values) = (&cluster, &gateway, &values);
     let produce = async |id: i64| {
@@ -158,22 +158,27 @@ async fn a_batch_of_kafkas_default_maximum_is_stored_and_a_larger_one_is_rejecte
     assert_eq!(kafka.produce(&topic, (9, 0, 0), &[&*kilobyte; 1040]).await, Ok(0));
     assert_eq!(kafka.produce(&topic, (9, 0, 1040), &[&megabyte]).await, Ok(1040));
     assert_eq!(kafka.fetch(&topic, 1040).await.unwrap()[0].value.as_deref(), Some(megabyte.as_bytes()));
-    assert_eq!(native.topic(&topic).await.unwrap().unwrap().records(), 1041);
+    assert_eq!(native.topics().get(&topic).await.unwrap().unwrap().record_count(), 1041);
 }
 
 #[tokio::test]
 async fn transactions_are_refused_at_once() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
-    let found = kafka.call(2, &FindCoordinatorRequest::default().with_key(text("tx")).with_key_type(1)).await;
+    let found =
+        kafka.call(2, &FindCoordinatorRequest::default().with_key(to_str_bytes("tx")).with_key_type(1)).await;
     assert!(found.error_message.unwrap().contains("does not support Kafka transactions"));
-    let request = InitProducerIdRequest::default().with_transactional_id(Some(TransactionalId(text("tx"))));
+    let request =
+        InitProducerIdRequest::default().with_transactional_id(Some(TransactionalId(to_str_bytes("tx"))));
     let mut batch = records((9, 0, 0), &["a"]);
     batch[0].transactional = true;
     kafka.send(8, &produce_request("t", &batch)).await;
     assert_eq!(kafka.receive_offset().await, Err(TransactionalIdAuthorizationFailed));
-    assert_eq!(result(kafka.call(4, &request).await.error_code, ()), Err(TransactionalIdAuthorizationFailed));
-    assert_eq!(native.topic("t").await.unwrap(), None);
+    assert_eq!(
+        error_code_to_result(kafka.call(4, &request).await.error_code, ()),
+        Err(TransactionalIdAuthorizationFailed)
+    );
+    assert_eq!(native.topics().get("t").await.unwrap(), None);
 }
 
 #[tokio::test]

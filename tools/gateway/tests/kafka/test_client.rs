@@ -38,19 +38,19 @@ pub(crate) type Result<T> = std::result::Result<T, ResponseError>;
 /// Starts one broker and a gateway, and connects a native client.
 pub(crate) async fn start() -> (Cluster, Gateway, Client) {
     let cluster = Cluster::start(1).await.unwrap();
-    let (gateway, config) = (Gateway::start_with(&cluster, &KAFKA_LISTEN), cluster.client_config());
+    let (gateway, config) = (Gateway::start_with_args(&cluster, &KAFKA_LISTEN), cluster.client_config());
     (cluster, gateway, Client::connect(&config).await.unwrap())
 }
 
-pub(crate) fn text(text: &str) -> StrBytes {
+pub(crate) fn to_str_bytes(text: &str) -> StrBytes {
     text.to_owned().into()
 }
 
-pub(crate) fn name(topic: &str) -> TopicName {
-    TopicName(text(topic))
+pub(crate) fn to_topic_name(topic: &str) -> TopicName {
+    TopicName(to_str_bytes(topic))
 }
 
-pub(crate) fn result<T>(error_code: i16, value: T) -> Result<T> {
+pub(crate) fn error_code_to_result<T>(error_code: i16, value: T) -> Result<T> {
     ResponseError::try_from_code(error_code).map_or(Ok(value), Err)
 }
 
@@ -79,7 +79,8 @@ pub(crate) fn produce_request(topic: &str, records: &[Record]) -> ProduceRequest
         (BytesMut::new(), RecordEncodeOptions { version: 2, compression: Compression::None });
     RecordBatchEncoder::encode(&mut batch, records, &options).unwrap();
     let partition = PartitionProduceData::default().with_records(Some(batch.freeze()));
-    let topic = TopicProduceData::default().with_name(name(topic)).with_partition_data(vec![partition]);
+    let topic =
+        TopicProduceData::default().with_name(to_topic_name(topic)).with_partition_data(vec![partition]);
     ProduceRequest::default().with_acks(-1).with_topic_data(vec![topic])
 }
 
@@ -87,7 +88,7 @@ pub(crate) fn fetch_request(topics: &[(&str, i64)], partition_max_bytes: i32) ->
     let topic = |&(topic, offset): &(&str, i64)| {
         let partition =
             FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(partition_max_bytes);
-        FetchTopic::default().with_topic(name(topic)).with_partitions(vec![partition])
+        FetchTopic::default().with_topic(to_topic_name(topic)).with_partitions(vec![partition])
     };
     FetchRequest::default()
         .with_min_bytes(1)
@@ -115,7 +116,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> KafkaClient<S> {
     pub(crate) async fn send<R: Request>(&mut self, version: i16, request: &R) {
         let header = RequestHeader::default().with_request_api_key(R::KEY).with_request_api_version(version);
         let mut frame = BytesMut::new();
-        header.with_client_id(Some(text("test"))).encode(&mut frame, R::header_version(version)).unwrap();
+        header
+            .with_client_id(Some(to_str_bytes("test")))
+            .encode(&mut frame, R::header_version(version))
+            .unwrap();
         request.encode(&mut frame, version).unwrap();
         self.0.write_all(&[&(frame.len() as u32).to_be_bytes()[..], &frame].concat()).await.unwrap();
     }
@@ -138,7 +142,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> KafkaClient<S> {
     pub(crate) async fn receive_offset(&mut self) -> Result<i64> {
         let response = self.receive::<ProduceRequest>(8).await.unwrap();
         let partition = &response.responses[0].partition_responses[0];
-        result(partition.error_code, partition.base_offset)
+        error_code_to_result(partition.error_code, partition.base_offset)
     }
 
     pub(crate) async fn produce(
@@ -160,7 +164,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> KafkaClient<S> {
             .remove(0)
             .partitions
             .remove(0);
-        result(partition.error_code, decode_records(partition.records.unwrap()))
+        error_code_to_result(partition.error_code, decode_records(partition.records.unwrap()))
     }
 
     /// Commits an offset of the topic `orders`, with the offset as its metadata.
@@ -173,25 +177,30 @@ impl<S: AsyncRead + AsyncWrite + Unpin> KafkaClient<S> {
         let partition = OffsetCommitRequestPartition::default().with_committed_offset(offset);
         let partition = partition.with_committed_metadata(Some(offset.to_string().into()));
         let request = OffsetCommitRequest::default()
-            .with_group_id(GroupId(text(group)))
-            .with_member_id(text(member_id))
+            .with_group_id(GroupId(to_str_bytes(group)))
+            .with_member_id(to_str_bytes(member_id))
             .with_generation_id_or_member_epoch(generation)
             .with_topics(vec![
                 OffsetCommitRequestTopic::default()
-                    .with_name(name("orders"))
+                    .with_name(to_topic_name("orders"))
                     .with_partitions(vec![partition]),
             ]);
-        result(self.call(9, &request).await.topics[0].partitions[0].error_code, ())
+        error_code_to_result(self.call(9, &request).await.topics[0].partitions[0].error_code, ())
     }
 
     /// Returns the committed offset of the topic `orders`, and its metadata.
-    pub(crate) async fn committed(&mut self, group: &str) -> Result<(i64, String)> {
-        let topic =
-            OffsetFetchRequestTopic::default().with_name(name("orders")).with_partition_indexes(vec![0]);
-        let request =
-            OffsetFetchRequest::default().with_group_id(GroupId(text(group))).with_topics(Some(vec![topic]));
+    pub(crate) async fn committed_offset(&mut self, group: &str) -> Result<(i64, String)> {
+        let topic = OffsetFetchRequestTopic::default()
+            .with_name(to_topic_name("orders"))
+            .with_partition_indexes(vec![0]);
+        let request = OffsetFetchRequest::default()
+            .with_group_id(GroupId(to_str_bytes(group)))
+            .with_topics(Some(vec![topic]));
         let partition = self.call(7, &request).await.topics.remove(0).partitions.remove(0);
-        result(partition.error_code, (partition.committed_offset, partition.metadata.unwrap().to_string()))
+        error_code_to_result(
+            partition.error_code,
+            (partition.committed_offset, partition.metadata.unwrap().to_string()),
+        )
     }
 }
 

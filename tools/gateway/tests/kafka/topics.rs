@@ -18,51 +18,56 @@ use super::test_client::*;
 
 pub(super) async fn create(kafka: &mut KafkaClient, topic: &str, settings: &[(&str, &str)]) -> Result<()> {
     let setting = |&(name, value): &(&str, &str)| {
-        CreatableTopicConfig::default().with_name(text(name)).with_value(Some(text(value)))
+        CreatableTopicConfig::default().with_name(to_str_bytes(name)).with_value(Some(to_str_bytes(value)))
     };
-    let topic =
-        CreatableTopic::default().with_name(name(topic)).with_num_partitions(25).with_replication_factor(3);
+    let topic = CreatableTopic::default()
+        .with_name(to_topic_name(topic))
+        .with_num_partitions(25)
+        .with_replication_factor(3);
     let request = CreateTopicsRequest::default()
         .with_topics(vec![topic.with_configs(settings.iter().map(setting).collect())]);
-    result(kafka.call(4, &request).await.topics[0].error_code, ())
+    error_code_to_result(kafka.call(4, &request).await.topics[0].error_code, ())
 }
 
 pub(super) async fn delete(kafka: &mut KafkaClient, topic: &str) -> Result<()> {
-    let request = DeleteTopicsRequest::default().with_topic_names(vec![name(topic)]);
-    result(kafka.call(3, &request).await.responses[0].error_code, ())
+    let request = DeleteTopicsRequest::default().with_topic_names(vec![to_topic_name(topic)]);
+    error_code_to_result(kafka.call(3, &request).await.responses[0].error_code, ())
 }
 
 /// Returns the number of partitions.
-pub(super) async fn look_up(kafka: &mut KafkaClient, topic: &str, may_create: bool) -> Result<usize> {
-    let topics = vec![MetadataRequestTopic::default().with_name(Some(name(topic)))];
+pub(super) async fn partition_count(kafka: &mut KafkaClient, topic: &str, may_create: bool) -> Result<usize> {
+    let topics = vec![MetadataRequestTopic::default().with_name(Some(to_topic_name(topic)))];
     let request =
         MetadataRequest::default().with_topics(Some(topics)).with_allow_auto_topic_creation(may_create);
     let found = kafka.call(12, &request).await.topics.remove(0);
-    result(found.error_code, found.partitions.len())
+    error_code_to_result(found.error_code, found.partitions.len())
 }
 
-async fn setting(kafka: &mut KafkaClient, topic: &str, key: &str) -> String {
-    let resource = DescribeConfigsResource::default().with_resource_type(2).with_resource_name(text(topic));
+async fn read_topic_setting(kafka: &mut KafkaClient, topic: &str, key: &str) -> String {
+    let resource =
+        DescribeConfigsResource::default().with_resource_type(2).with_resource_name(to_str_bytes(topic));
     let request = DescribeConfigsRequest::default()
-        .with_resources(vec![resource.with_configuration_keys(Some(vec![text(key)]))]);
+        .with_resources(vec![resource.with_configuration_keys(Some(vec![to_str_bytes(key)]))]);
     kafka.call(2, &request).await.results[0].configs[0].value.as_ref().unwrap().to_string()
 }
 
-async fn alter(kafka: &mut KafkaClient, topic: &str, key: &str, value: &str) -> Result<()> {
-    let change = AlterableConfig::default().with_name(text(key)).with_value(Some(text(value)));
-    let resource = AlterConfigsResource::default().with_resource_type(2).with_resource_name(text(topic));
+async fn alter_topic_setting(kafka: &mut KafkaClient, topic: &str, key: &str, value: &str) -> Result<()> {
+    let change =
+        AlterableConfig::default().with_name(to_str_bytes(key)).with_value(Some(to_str_bytes(value)));
+    let resource =
+        AlterConfigsResource::default().with_resource_type(2).with_resource_name(to_str_bytes(topic));
     let request =
         IncrementalAlterConfigsRequest::default().with_resources(vec![resource.with_configs(vec![change])]);
-    result(kafka.call(1, &request).await.responses[0].error_code, ())
+    error_code_to_result(kafka.call(1, &request).await.responses[0].error_code, ())
 }
 
 #[tokio::test]
 async fn metadata_creates_a_topic_on_request_and_finds_it_in_every_version() {
     let (_cluster, gateway, _) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
-    assert_eq!(look_up(&mut kafka, "t", false).await, Err(UnknownTopicOrPartition));
-    assert_eq!(look_up(&mut kafka, "a*", true).await, Err(InvalidTopicException));
-    assert_eq!(look_up(&mut kafka, "t", true).await, Ok(1));
+    assert_eq!(partition_count(&mut kafka, "t", false).await, Err(UnknownTopicOrPartition));
+    assert_eq!(partition_count(&mut kafka, "a*", true).await, Err(InvalidTopicException));
+    assert_eq!(partition_count(&mut kafka, "t", true).await, Ok(1));
     for version in 0..=12 {
         let all =
             kafka.call(version, &MetadataRequest::default().with_topics((version == 0).then(Vec::new))).await;
@@ -79,7 +84,7 @@ async fn metadata_creates_a_topic_on_request_and_finds_it_in_every_version() {
 async fn the_configuration_of_a_topic_is_its_retention() {
     let (_cluster, gateway, native) = start().await;
     let (kafka, retention) = (&mut KafkaClient::connect(&gateway).await, async |it| {
-        native.topic(it).await.unwrap().unwrap().retention
+        native.topics().get(it).await.unwrap().unwrap().retention
     });
     assert_eq!(create(kafka, "state", &[("retention.ms", "soon")]).await, Err(InvalidConfig));
     assert_eq!(
@@ -87,23 +92,23 @@ async fn the_configuration_of_a_topic_is_its_retention() {
         Ok(())
     );
     assert_eq!(create(kafka, "state", &[]).await, Err(TopicAlreadyExists));
-    assert_eq!(alter(kafka, "state", "retention.ms", "1").await, Ok(()));
+    assert_eq!(alter_topic_setting(kafka, "state", "retention.ms", "1").await, Ok(()));
     assert_eq!(
-        (retention("state").await, look_up(kafka, "state", false).await),
+        (retention("state").await, partition_count(kafka, "state", false).await),
         (TopicRetention::FOREVER, Ok(1))
     );
-    assert_eq!(setting(kafka, "state", "cleanup.policy").await, "compact");
+    assert_eq!(read_topic_setting(kafka, "state", "cleanup.policy").await, "compact");
 
-    native.delete_topic("state").await.unwrap();
+    native.topics().delete("state").await.unwrap();
     assert_eq!(create(kafka, "state", &[("retention.ms", "-1")]).await, Ok(()));
-    assert_eq!(setting(kafka, "state", "cleanup.policy").await, "delete");
-    assert_eq!(alter(kafka, "state", "retention.ms", "60000").await, Ok(()));
-    assert_eq!(alter(kafka, "state", "flush.ms", "1").await, Err(InvalidConfig));
+    assert_eq!(read_topic_setting(kafka, "state", "cleanup.policy").await, "delete");
+    assert_eq!(alter_topic_setting(kafka, "state", "retention.ms", "60000").await, Ok(()));
+    assert_eq!(alter_topic_setting(kafka, "state", "flush.ms", "1").await, Err(InvalidConfig));
     assert_eq!(retention("state").await, TopicRetention::Own { age_ms: Some(60_000), bytes: None });
-    assert_eq!(setting(kafka, "state", "retention.ms").await, "60000");
+    assert_eq!(read_topic_setting(kafka, "state", "retention.ms").await, "60000");
 
     assert_eq!(create(kafka, "back", &[("cleanup.policy", "compact")]).await, Ok(()));
-    assert_eq!(alter(kafka, "back", "cleanup.policy", "delete").await, Ok(()));
+    assert_eq!(alter_topic_setting(kafka, "back", "cleanup.policy", "delete").await, Ok(()));
     assert_eq!(retention("back").await, TopicRetention::Log);
 }
 
@@ -114,10 +119,11 @@ async fn deleting_records_moves_the_first_offset() {
     kafka.produce("t", ANONYMOUS, &["a", "b", "c"]).await.unwrap();
     for (offset, expected) in [(4, Err(OffsetOutOfRange)), (2, Ok(2)), (1, Ok(2))] {
         let partitions = vec![DeleteRecordsPartition::default().with_offset(offset)];
-        let topics = vec![DeleteRecordsTopic::default().with_name(name("t")).with_partitions(partitions)];
+        let topics =
+            vec![DeleteRecordsTopic::default().with_name(to_topic_name("t")).with_partitions(partitions)];
         let deleted = &kafka.call(1, &DeleteRecordsRequest::default().with_topics(topics)).await.topics[0]
             .partitions[0];
-        assert_eq!(result(deleted.error_code, deleted.low_watermark), expected);
+        assert_eq!(error_code_to_result(deleted.error_code, deleted.low_watermark), expected);
     }
     assert_eq!(stored_values(&native, "t").await, ["c"]);
 }
@@ -130,11 +136,11 @@ async fn deleting_a_topic_deletes_the_offsets_of_kafka_groups_unless_a_native_gr
     kafka.commit("billing", ("", -1), 1).await.unwrap();
     drop(native.consumer("native").topic("orders").join().await.unwrap());
     assert_eq!(delete(&mut kafka, "orders").await, Err(PolicyViolation));
-    assert_eq!(kafka.committed("billing").await, Ok((1, "1".into())));
+    assert_eq!(kafka.committed_offset("billing").await, Ok((1, "1".into())));
     native.close().await.unwrap();
 
-    Client::connect(&cluster.client_config()).await.unwrap().delete_group("native").await.unwrap();
+    Client::connect(&cluster.client_config()).await.unwrap().groups().delete("native").await.unwrap();
     assert_eq!(delete(&mut kafka, "orders").await, Ok(()));
-    assert_eq!(kafka.committed("billing").await, Ok((-1, String::new())));
+    assert_eq!(kafka.committed_offset("billing").await, Ok((-1, String::new())));
     assert_eq!(kafka.commit("billing", ("", -1), 1).await, Err(UnknownTopicOrPartition));
 }

@@ -6,7 +6,7 @@
 use std::{env, time::Duration};
 
 use mysql_async::{Conn, Error, Opts, OptsBuilder, Row, UrlError, Value, prelude::Queryable as _};
-use sequor_postgres::url::{self, is_ignorable};
+use sequor_postgres::url::{self, is_ignorable_option};
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -36,7 +36,7 @@ impl std::fmt::Debug for MariadbConnection {
 /// The session that holds the advisory lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LockHolder {
-    pub(crate) id: String,
+    pub(crate) session_id: String,
     pub(crate) activity: SessionActivity,
 }
 
@@ -54,8 +54,8 @@ pub(crate) enum SessionActivity {
 /// Removes the options that are meant for other clients from a URL. Returns the new URL and the removed option names.
 pub(super) fn strip_foreign_options(url: &str) -> (String, Vec<String>) {
     let (mut url, mut ignored) = (url.to_owned(), Vec::new());
-    while let Err(UrlError::UnknownParameter { param }) = self::options(&url)
-        && is_ignorable(&param)
+    while let Err(UrlError::UnknownParameter { param }) = self::parse_url_options(&url)
+        && is_ignorable_option(&param)
     {
         let (base, all) = url::split_options(&url);
         let kept = all.into_iter().filter(|(name, _)| *name != param);
@@ -72,7 +72,7 @@ pub(super) fn strip_foreign_options(url: &str) -> (String, Vec<String>) {
 
 /// Returns the host and database name for display. The error describes why the URL is invalid.
 pub(super) fn display_name(url: &str) -> Result<String, String> {
-    let options = options(url).map_err(|error| error.to_string())?;
+    let options = parse_url_options(url).map_err(|error| error.to_string())?;
     let port = if options.tcp_port() == 3306 { String::new() } else { format!(":{}", options.tcp_port()) };
     let name = options.db_name().ok_or("it names no database")?;
     Ok(match options.socket() {
@@ -81,7 +81,7 @@ pub(super) fn display_name(url: &str) -> Result<String, String> {
     })
 }
 
-fn options(url: &str) -> Result<Opts, UrlError> {
+fn parse_url_options(url: &str) -> Result<Opts, UrlError> {
     let url = url.replacen("mariadb://", "mysql://", 1);
     let options = OptsBuilder::from_opts(Opts::from_url(&url)?)
         .prefer_socket(false)
@@ -100,21 +100,24 @@ impl MariadbConnection {
         display_name: &str,
         mark: &RunnerTag,
     ) -> Result<Self, DatabaseError> {
-        let options = options(url).map_err(|error| DatabaseError::connect(display_name, error))?;
+        let options =
+            parse_url_options(url).map_err(|error| DatabaseError::connect_failed(display_name, error))?;
         let database = options.db_name().unwrap_or_default().to_owned();
         let connected = timeout(CONNECT_TIMEOUT, Conn::new(options))
             .await
-            .map_err(|elapsed| DatabaseError::connect(display_name, elapsed))?;
-        let connection = connected.map_err(|error| DatabaseError::connect(display_name, error))?;
+            .map_err(|elapsed| DatabaseError::connect_failed(display_name, elapsed))?;
+        let connection = connected.map_err(|error| DatabaseError::connect_failed(display_name, error))?;
         // Lock names are global to the server and case-insensitive, so hash the database name into them.
-        let lock = format!("sequor-{:016x}", xxh3_64(format!("{}\0{database}", mark.name).as_bytes()));
+        let lock =
+            format!("sequor-{:016x}", xxh3_64(format!("{}\0{database}", mark.migration_set).as_bytes()));
         let mut mariadb = Self { connection, lock_name: lock, database };
         mariadb.init_session().await?;
         Ok(mariadb)
     }
 
     async fn init_session(&mut self) -> Result<(), DatabaseError> {
-        self.run(&format!("USE {}; SET NAMES utf8mb4, SESSION autocommit = 1", self.quoted_name())).await?;
+        self.run(&format!("USE {}; SET NAMES utf8mb4, SESSION autocommit = 1", self.quoted_database_name()))
+            .await?;
         Ok(())
     }
 
@@ -124,7 +127,7 @@ impl MariadbConnection {
     }
 
     /// Returns the database name, quoted for SQL.
-    pub(crate) fn quoted_name(&self) -> String {
+    pub(crate) fn quoted_database_name(&self) -> String {
         format!("`{}`", self.database.replace('`', "``"))
     }
 
@@ -133,7 +136,9 @@ impl MariadbConnection {
         let mut response = QueryResult::default();
         while !result.is_empty() {
             let rows: Vec<Row> = result.collect().await.map_err(convert_error)?;
-            response.rows.extend(rows.into_iter().map(|row| row.unwrap().into_iter().map(text).collect()));
+            response
+                .rows
+                .extend(rows.into_iter().map(|row| row.unwrap().into_iter().map(value_to_text).collect()));
         }
         response.rows_affected = result.affected_rows();
         result.drop_result().await.map_err(convert_error)?;
@@ -148,13 +153,13 @@ impl MariadbConnection {
     /// if that session has just released it.
     pub(crate) async fn try_lock(&mut self) -> Result<Result<(), Option<LockHolder>>, DatabaseError> {
         let lock = self.lock_name.clone();
-        if self.value(&format!("SELECT GET_LOCK('{lock}', 0)")).await?.as_deref() == Some("1") {
+        if self.query_value(&format!("SELECT GET_LOCK('{lock}', 0)")).await?.as_deref() == Some("1") {
             return Ok(Ok(()));
         }
-        let Some(id) = self.value(&format!("SELECT IS_USED_LOCK('{lock}')")).await? else {
+        let Some(session_id) = self.query_value(&format!("SELECT IS_USED_LOCK('{lock}')")).await? else {
             return Ok(Err(None));
         };
-        let query = format!("SELECT info FROM information_schema.processlist WHERE id = {id}");
+        let query = format!("SELECT info FROM information_schema.processlist WHERE id = {session_id}");
         let activity = match self.run(&query).await?.rows.into_iter().flatten().next() {
             None => SessionActivity::Hidden,
             Some(sql) => {
@@ -162,12 +167,12 @@ impl MariadbConnection {
                 standalone.map_or(SessionActivity::Other, |sql| SessionActivity::Standalone(sql.to_owned()))
             }
         };
-        Ok(Err(Some(LockHolder { id, activity })))
+        Ok(Err(Some(LockHolder { session_id, activity })))
     }
 
     /// Kills another session, which rolls back its open transaction. Returns `false` if this user lacks the privilege.
     pub(crate) async fn kill_session(&mut self, holder: &LockHolder) -> Result<bool, DatabaseError> {
-        match self.run(&format!("KILL CONNECTION {}", holder.id)).await {
+        match self.run(&format!("KILL CONNECTION {}", holder.session_id)).await {
             // The session has already ended.
             Err(DatabaseError::Rejected(text)) if text.ends_with("(1094)") => Ok(true),
             Err(DatabaseError::Rejected(text)) if text.ends_with("(1095)") => Ok(false),
@@ -185,19 +190,19 @@ impl MariadbConnection {
         self.init_session().await
     }
 
-    async fn value(&mut self, sql: &str) -> Result<Option<String>, DatabaseError> {
+    async fn query_value(&mut self, sql: &str) -> Result<Option<String>, DatabaseError> {
         Ok(self.run(sql).await?.rows.into_iter().next().and_then(|row| row.into_iter().next().flatten()))
     }
 }
 
 /// Encodes `text` as a hex literal, because backslash escaping depends on a setting that scripts may change.
-pub(super) fn literal(text: &str) -> String {
+pub(super) fn hex_literal(text: &str) -> String {
     let bytes: String = text.bytes().map(|byte| format!("{byte:02x}")).collect();
     format!("_utf8mb4 X'{bytes}'")
 }
 
 /// Converts a value to text. Without prepared statements, the server sends only text.
-fn text(value: Value) -> Option<String> {
+fn value_to_text(value: Value) -> Option<String> {
     match value {
         Value::NULL => None,
         Value::Bytes(bytes) => Some(String::from_utf8_lossy(&bytes).into_owned()),

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 
 use sequor_postgres::{
     quote_literal,
-    url::{check_password, redact, report_ignored_options},
+    url::{check_password_escaping, redact_passwords, report_ignored_options},
 };
 
 pub(crate) use self::{
@@ -40,8 +40,9 @@ impl std::str::FromStr for DatabaseAddress {
     type Err = DatabaseError;
 
     fn from_str(text: &str) -> Result<Self, DatabaseError> {
-        let invalid = |reason: String| DatabaseError::InvalidAddress { address: redact(text), reason };
-        check_password(text).map_err(invalid)?;
+        let invalid =
+            |reason: String| DatabaseError::InvalidAddress { address: redact_passwords(text), reason };
+        check_password_escaping(text).map_err(invalid)?;
         if text.starts_with("postgres://") || text.starts_with("postgresql://") {
             let display_name = sequor_postgres::libpq_options::check_url(text).map_err(invalid)?;
             return Ok(Self::Postgres { url: text.to_owned(), display_name });
@@ -85,7 +86,9 @@ impl DatabaseAddress {
             Self::Mariadb { url, display_name } => DatabaseConnection::Mariadb(Box::new(
                 MariadbConnection::connect(url, display_name, mark).await?,
             )),
-            Self::Sqlite(file) => DatabaseConnection::Sqlite(SqliteConnection::open(file, mark.token == 0)?),
+            Self::Sqlite(file) => {
+                DatabaseConnection::Sqlite(SqliteConnection::open(file, mark.fencing_token == 0)?)
+            }
         })
     }
 }
@@ -112,7 +115,7 @@ impl DatabaseConnection {
     }
 
     /// Returns the single value of a single-row query, or `None` for NULL or no row.
-    pub(crate) async fn value(&mut self, sql: &str) -> Result<Option<String>, DatabaseError> {
+    pub(crate) async fn query_value(&mut self, sql: &str) -> Result<Option<String>, DatabaseError> {
         Ok(self.run(sql).await?.rows.into_iter().next().and_then(|row| row.into_iter().next().flatten()))
     }
 
@@ -138,7 +141,7 @@ impl DatabaseConnection {
     }
 
     /// Returns the column names of a table, or an empty list if the table does not exist.
-    pub(crate) async fn columns(&mut self, table: &str) -> Result<Vec<String>, DatabaseError> {
+    pub(crate) async fn column_names(&mut self, table: &str) -> Result<Vec<String>, DatabaseError> {
         let sql = match self {
             Self::Postgres(_) => format!(
                 "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped",
@@ -146,7 +149,7 @@ impl DatabaseConnection {
             ),
             Self::Mariadb(mariadb) => format!(
                 "SELECT column_name FROM information_schema.columns WHERE table_schema = {} AND table_name = {}",
-                mariadb::literal(mariadb.database()),
+                mariadb::hex_literal(mariadb.database()),
                 quote_literal(table)
             ),
             Self::Sqlite(_) => format!("SELECT name FROM pragma_table_info({})", quote_literal(table)),
@@ -195,9 +198,9 @@ impl DatabaseConnection {
     ///
     /// # Errors
     /// Returns [`DatabaseError`] if the query fails.
-    pub(crate) async fn describe_writers(&mut self, table: &str) -> Result<String, DatabaseError> {
+    pub(crate) async fn describe_blocking_sessions(&mut self, table: &str) -> Result<String, DatabaseError> {
         match self {
-            Self::Postgres(postgres) => postgres.describe_writers(table).await,
+            Self::Postgres(postgres) => postgres.describe_blocking_sessions(table).await,
             Self::Mariadb(_) => Ok(format!("An open transaction has written to {table}")),
             Self::Sqlite(_) => {
                 Ok("Another process is writing to the file, perhaps a frozen runner".to_owned())
@@ -210,7 +213,7 @@ impl DatabaseConnection {
     ///
     /// # Errors
     /// Returns [`DatabaseError`] if the query fails.
-    pub(crate) async fn index(
+    pub(crate) async fn find_index(
         &mut self,
         name: &str,
         table: &str,
@@ -229,7 +232,7 @@ impl DatabaseConnection {
     }
 
     /// Returns the statement that starts a write transaction.
-    pub(crate) fn begin(&self) -> &'static str {
+    pub(crate) fn begin_statement(&self) -> &'static str {
         match self {
             Self::Postgres(_) => "BEGIN",
             Self::Mariadb(_) => "START TRANSACTION",
@@ -239,9 +242,9 @@ impl DatabaseConnection {
     }
 
     /// Quotes `text` as an SQL string literal.
-    pub(crate) fn literal(&self, text: &str) -> String {
+    pub(crate) fn quote_literal(&self, text: &str) -> String {
         match self {
-            Self::Mariadb(_) => mariadb::literal(text),
+            Self::Mariadb(_) => mariadb::hex_literal(text),
             Self::Postgres(_) | Self::Sqlite(_) => quote_literal(text),
         }
     }

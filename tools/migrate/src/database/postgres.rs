@@ -36,7 +36,7 @@ pub(crate) struct PostgresConnection {
     driver: Option<JoinHandle<Result<(), tokio_postgres::Error>>>,
     tag: RunnerTag,
     /// Whether the URL specifies the schema.
-    pub(crate) has_schema: bool,
+    pub(crate) url_sets_schema: bool,
 }
 
 impl std::fmt::Debug for PostgresConnection {
@@ -51,8 +51,8 @@ impl PostgresConnection {
         display_name: &str,
         tag: &RunnerTag,
     ) -> Result<Self, DatabaseError> {
-        let PgConnectOptions { mut config, tls, schema, .. } =
-            PgConnectOptions::parse(url).map_err(|reason| DatabaseError::connect(display_name, reason))?;
+        let PgConnectOptions { mut config, tls, schema, .. } = PgConnectOptions::parse(url)
+            .map_err(|reason| DatabaseError::connect_failed(display_name, reason))?;
         if config.get_password().is_none()
             && let Ok(password) = env::var("PGPASSWORD")
         {
@@ -60,7 +60,7 @@ impl PostgresConnection {
         }
         config
             // The application name is visible to all users, unlike the query text.
-            .application_name(tag.text(false))
+            .application_name(tag.to_text(false))
             .connect_timeout(Duration::from_secs(10))
             .keepalives_idle(TCP_KEEPALIVE)
             .keepalives_interval(TCP_KEEPALIVE / 3)
@@ -71,29 +71,33 @@ impl PostgresConnection {
         let is_local = config.get_hosts().iter().all(|host| !matches!(host, Host::Tcp(_)));
         let (client, driver) = if is_local {
             // PostgreSQL does not use TLS on Unix sockets.
-            let (client, driver) =
-                config.connect(NoTls).await.map_err(|error| DatabaseError::connect(display_name, error))?;
+            let (client, driver) = config
+                .connect(NoTls)
+                .await
+                .map_err(|error| DatabaseError::connect_failed(display_name, error))?;
             (client, tokio::spawn(driver))
         } else {
             let tls = MakeRustlsConnect::new(
-                tls.config().map_err(|error| DatabaseError::connect(display_name, error))?,
+                tls.config().map_err(|error| DatabaseError::connect_failed(display_name, error))?,
             );
-            let (client, driver) =
-                config.connect(tls).await.map_err(|error| DatabaseError::connect(display_name, error))?;
+            let (client, driver) = config
+                .connect(tls)
+                .await
+                .map_err(|error| DatabaseError::connect_failed(display_name, error))?;
             (client, tokio::spawn(driver))
         };
         let mut postgres =
-            Self { client, driver: Some(driver), tag: tag.clone(), has_schema: schema.is_some() };
+            Self { client, driver: Some(driver), tag: tag.clone(), url_sets_schema: schema.is_some() };
         postgres.run("SET standard_conforming_strings = on; SET client_min_messages = warning").await?;
         Ok(postgres)
     }
 
     pub(super) async fn run(&mut self, sql: &str) -> Result<QueryResult, DatabaseError> {
-        self.run_tagged(&format!("{} {sql}", self.tag.comment(false))).await
+        self.run_tagged(&format!("{} {sql}", self.tag.to_sql_comment(false))).await
     }
 
     pub(super) async fn run_standalone(&mut self, sql: &str) -> Result<(), DatabaseError> {
-        self.run_tagged(&format!("{} {sql}", self.tag.comment(true))).await.map(drop)
+        self.run_tagged(&format!("{} {sql}", self.tag.to_sql_comment(true))).await.map(drop)
     }
 
     async fn run_tagged(&mut self, sql: &str) -> Result<QueryResult, DatabaseError> {
@@ -201,7 +205,7 @@ impl PostgresConnection {
             let row = <[Option<String>; 7]>::try_from(row).ok()?.map(Option::unwrap_or_default);
             let [pid, user, name, state, query, has_locks, writes_history] = row;
             let activity = if state.is_empty() || state == "disabled" {
-                self.tag.match_predecessor(&name, includes_other_clusters)?;
+                self.tag.predecessor_is_standalone(&name, includes_other_clusters)?;
                 match (&*has_locks, &*writes_history) {
                     // Every runner transaction starts by writing to the history table.
                     (_, "t") => SessionActivity::Other,
@@ -210,7 +214,7 @@ impl PostgresConnection {
                 }
             } else {
                 let (tag, sql) = query.strip_prefix("/* ")?.split_once(" */ ")?;
-                match (&*state, self.tag.match_predecessor(tag, includes_other_clusters)?) {
+                match (&*state, self.tag.predecessor_is_standalone(tag, includes_other_clusters)?) {
                     ("active", true) => SessionActivity::Standalone(Some(sql.to_owned())),
                     ("idle", _) => SessionActivity::Idle,
                     _ => SessionActivity::Other,
@@ -234,7 +238,7 @@ impl PostgresConnection {
     }
 
     /// Describes the connections that are writing to `table`, for an error message.
-    pub(super) async fn describe_writers(&mut self, table: &str) -> Result<String, DatabaseError> {
+    pub(super) async fn describe_blocking_sessions(&mut self, table: &str) -> Result<String, DatabaseError> {
         let writers = format!(
             "SELECT DISTINCT concat(l.pid, ' of the user ', a.usename) FROM pg_locks l JOIN pg_stat_activity a \
              USING (pid) WHERE l.relation = to_regclass({}) AND a.datname = current_database() AND l.granted \
@@ -270,29 +274,29 @@ enum SessionActivity {
 
 impl RunnerTag {
     /// Formats the tag as an SQL comment to prepend to a statement.
-    fn comment(&self, is_standalone: bool) -> String {
-        format!("/* {} */", self.text(is_standalone))
+    fn to_sql_comment(&self, is_standalone: bool) -> String {
+        format!("/* {} */", self.to_text(is_standalone))
     }
 
-    fn text(&self, is_standalone: bool) -> String {
+    fn to_text(&self, is_standalone: bool) -> String {
         // Use hashes, because PostgreSQL truncates and sanitizes application names.
-        let [name, cluster] = [&self.name, &self.cluster].map(|text| xxh3_64(text.as_bytes()));
+        let [name, cluster] = [&self.migration_set, &self.cluster].map(|text| xxh3_64(text.as_bytes()));
         let suffix = if is_standalone { "-alone" } else { "" };
-        format!("sequor-{name:016x}-{cluster:016x}-{}{suffix}", self.token)
+        format!("sequor-{name:016x}-{cluster:016x}-{}{suffix}", self.fencing_token)
     }
 
     /// If `other` is the tag of an earlier runner of the same migration set, returns whether its statement is
     /// standalone. Otherwise returns `None`.
-    fn match_predecessor(&self, other: &str, includes_other_clusters: bool) -> Option<bool> {
+    fn predecessor_is_standalone(&self, other: &str, includes_other_clusters: bool) -> Option<bool> {
         let (other, is_standalone) = match other.strip_suffix("-alone") {
             Some(other) => (other, true),
             None => (other, false),
         };
-        let own = self.text(false);
+        let own = self.to_text(false);
         let ((own_prefix, _), (other_prefix, token)) = (own.rsplit_once('-')?, other.rsplit_once('-')?);
         let token: u64 = token.parse().ok()?;
         let is_earlier = match other_prefix == own_prefix {
-            true => token < self.token,
+            true => token < self.fencing_token,
             false => {
                 includes_other_clusters && other_prefix.rsplit_once('-')?.0 == own_prefix.rsplit_once('-')?.0
             }
@@ -360,19 +364,23 @@ mod tests {
 
     #[test]
     fn tag_matches_only_earlier_runners_of_the_same_migration_set() {
-        let tag = |name: &str, token| RunnerTag { name: name.into(), token, ..RunnerTag::default() };
+        let tag = |name: &str, fencing_token| RunnerTag {
+            migration_set: name.into(),
+            fencing_token,
+            ..RunnerTag::default()
+        };
         let own = tag("shop", 7);
-        assert_eq!(own.match_predecessor(&tag("shop", 5).text(true), false), Some(true));
-        assert_eq!(own.match_predecessor(&tag("shop", 5).text(false), false), Some(false));
+        assert_eq!(own.predecessor_is_standalone(&tag("shop", 5).to_text(true), false), Some(true));
+        assert_eq!(own.predecessor_is_standalone(&tag("shop", 5).to_text(false), false), Some(false));
         for other in [tag("shop", 7), tag("shop", 8), tag("shop", 0), tag("shop-admin", 5)] {
-            assert_eq!(own.match_predecessor(&other.text(false), false), None, "{other:?}");
+            assert_eq!(own.predecessor_is_standalone(&other.to_text(false), false), None, "{other:?}");
         }
         let other = RunnerTag { cluster: "another".into(), ..tag("shop", 9) };
         assert_eq!(
-            own.match_predecessor(&other.text(true), false),
+            own.predecessor_is_standalone(&other.to_text(true), false),
             None,
             "another cluster's runner may be working in another schema"
         );
-        assert_eq!(own.match_predecessor(&other.text(true), true), Some(true));
+        assert_eq!(own.predecessor_is_standalone(&other.to_text(true), true), Some(true));
     }
 }

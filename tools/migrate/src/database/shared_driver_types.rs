@@ -9,11 +9,11 @@ use sequor_postgres::url::ESCAPES;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RunnerTag {
     /// The name of the migration set.
-    pub(crate) name: String,
+    pub(crate) migration_set: String,
     /// The cluster that issued the fencing token.
     pub(crate) cluster: String,
     /// The runner's fencing token, or 0 for a connection that only reads.
-    pub(crate) token: u64,
+    pub(crate) fencing_token: u64,
 }
 
 /// An error from a database driver.
@@ -50,7 +50,7 @@ pub(crate) enum DatabaseError {
 }
 
 impl DatabaseError {
-    pub(super) fn connect(database: &str, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+    pub(super) fn connect_failed(database: &str, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::Connect { database: database.to_owned(), source: source.into() }
     }
 }

@@ -36,7 +36,7 @@ impl SqliteConnection {
             Ok(connection)
         };
         let connection =
-            open().map_err(|error| DatabaseError::connect(&file.display().to_string(), error))?;
+            open().map_err(|error| DatabaseError::connect_failed(&file.display().to_string(), error))?;
         Ok(Self { connection: Some(connection), inode: file.metadata().map_or(0, |file| file.ino()) })
     }
 

@@ -4,7 +4,7 @@
 //! A runner that resumes after a crash has a new connection, so it replays the script's session settings. A script is
 //! rejected if its later statements need other session state: a temporary table, or a variable that holds data.
 
-use super::{Dialect, OutcomeCheck, SqlError, Token, statements, word};
+use super::{Dialect, OutcomeCheck, SqlError, Token, split_statements, unquoted_word};
 
 /// A database object that has a definition, such as a table or a trigger.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(crate) enum ObjectKind {
 
 /// Returns the outcome check for a statement that commits implicitly, or `None` if it can run in a transaction.
 pub(super) fn outcome_check(tokens: &[Token]) -> Option<OutcomeCheck> {
-    let words: Vec<&str> = tokens.iter().map(word).collect();
+    let words: Vec<&str> = tokens.iter().map(unquoted_word).collect();
     let at = |number: usize| words.get(number).copied().unwrap_or("");
     match at(0) {
         "SET" if at(1) == "PASSWORD" || (at(1) == "DEFAULT" && at(2) == "ROLE") => {
@@ -42,13 +42,15 @@ pub(super) fn outcome_check(tokens: &[Token]) -> Option<OutcomeCheck> {
         | "ROLLBACK" | "LOAD" => None,
         "" if tokens[0] == Token::Symbol(b'(') => None,
         "CREATE" | "DROP" if at(1) == "TEMPORARY" => None,
-        "CREATE" => Some(check_for_create(tokens, &words)),
-        "DROP" => Some(kind(&words).map_or(OutcomeCheck::NonAtomic, |(at, kind)| match words[at] {
-            "INDEX" => tables_after(tokens, "ON", false),
-            _ => check_for_objects(kind, parse_names(&tokens[at + 1..])),
-        })),
-        "ALTER" => Some(check_for_alter(tokens, &words)),
-        "RENAME" if at(1) == "TABLE" => Some(tables_after(tokens, at(1), true)),
+        "CREATE" => Some(create_outcome_check(tokens, &words)),
+        "DROP" => {
+            Some(find_object_kind(&words).map_or(OutcomeCheck::NonAtomic, |(at, kind)| match words[at] {
+                "INDEX" => tables_outcome_check(tokens, "ON", false),
+                _ => objects_outcome_check(kind, parse_names(&tokens[at + 1..])),
+            }))
+        }
+        "ALTER" => Some(alter_outcome_check(tokens, &words)),
+        "RENAME" if at(1) == "TABLE" => Some(tables_outcome_check(tokens, at(1), true)),
         "ANALYZE" | "OPTIMIZE" | "CHECK" | "REPAIR" | "FLUSH" | "GRANT" => Some(OutcomeCheck::Idempotent),
         // CALL and REVOKE are not atomic: changes made before an error are kept.
         "CALL" | "REVOKE" => Some(OutcomeCheck::NonAtomic),
@@ -61,12 +63,13 @@ pub(super) fn outcome_check(tokens: &[Token]) -> Option<OutcomeCheck> {
 /// Returns whether a statement controls when other statements commit, or would lock the runner out of its history
 /// table.
 pub(super) fn controls_transactions(tokens: &[Token]) -> bool {
-    let has = |wanted| tokens.iter().any(|token| word(token) == wanted);
-    matches!(word(&tokens[0]), "LOCK" | "UNLOCK" | "XA") || (word(&tokens[0]) == "SET" && has("AUTOCOMMIT"))
+    let has = |wanted| tokens.iter().any(|token| unquoted_word(token) == wanted);
+    matches!(unquoted_word(&tokens[0]), "LOCK" | "UNLOCK" | "XA")
+        || (unquoted_word(&tokens[0]) == "SET" && has("AUTOCOMMIT"))
 }
 
 /// Returns the position and the kind of the first object keyword in a statement.
-fn kind(words: &[&str]) -> Option<(usize, ObjectKind)> {
+fn find_object_kind(words: &[&str]) -> Option<(usize, ObjectKind)> {
     words.iter().enumerate().find_map(|(at, word)| {
         let kind = match *word {
             "TABLE" | "VIEW" | "INDEX" | "SEQUENCE" => ObjectKind::Table,
@@ -80,22 +83,22 @@ fn kind(words: &[&str]) -> Option<(usize, ObjectKind)> {
     })
 }
 
-fn check_for_create(tokens: &[Token], words: &[&str]) -> OutcomeCheck {
+fn create_outcome_check(tokens: &[Token], words: &[&str]) -> OutcomeCheck {
     // Without a known object keyword, the statement may be partly applied. For example, CREATE USER can create several
     // users at once.
-    let Some((at, kind)) = kind(words) else { return OutcomeCheck::NonAtomic };
+    let Some((at, kind)) = find_object_kind(words) else { return OutcomeCheck::NonAtomic };
     match words[at] {
-        "INDEX" => tables_after(tokens, "ON", false),
+        "INDEX" => tables_outcome_check(tokens, "ON", false),
         // CREATE OR REPLACE is idempotent for a definition, but a table loses its rows.
         "TABLE" | "SEQUENCE" if words[1] == "OR" => OutcomeCheck::Unverifiable,
         _ if words[1] == "OR" => OutcomeCheck::Idempotent,
-        _ => check_for_objects(kind, parse_names(&tokens[at + 1..]).into_iter().take(1).collect()),
+        _ => objects_outcome_check(kind, parse_names(&tokens[at + 1..]).into_iter().take(1).collect()),
     }
 }
 
-fn check_for_alter(tokens: &[Token], words: &[&str]) -> OutcomeCheck {
+fn alter_outcome_check(tokens: &[Token], words: &[&str]) -> OutcomeCheck {
     let has = |word| words.contains(&word);
-    match kind(words) {
+    match find_object_kind(words) {
         Some((at, ObjectKind::Table)) if words[at] == "TABLE" => {
             // These clauses change rows without changing the table's definition, so the definition cannot show whether
             // they were applied.
@@ -109,21 +112,21 @@ fn check_for_alter(tokens: &[Token], words: &[&str]) -> OutcomeCheck {
             {
                 all.extend(parse_names(&tokens[to..]).into_iter().take(1));
             }
-            check_for_objects(ObjectKind::Table, all)
+            objects_outcome_check(ObjectKind::Table, all)
         }
         Some(_) if !has("RENAME") && !has("SEQUENCE") => OutcomeCheck::Idempotent,
         _ => OutcomeCheck::Unverifiable,
     }
 }
 
-fn tables_after(tokens: &[Token], word: &str, is_list: bool) -> OutcomeCheck {
+fn tables_outcome_check(tokens: &[Token], word: &str, is_list: bool) -> OutcomeCheck {
     let at =
         tokens.iter().position(|token| *token == Token::Word(word.into())).map_or(tokens.len(), |at| at + 1);
     let all = parse_names(&tokens[at..]).into_iter();
-    check_for_objects(ObjectKind::Table, all.take(if is_list { usize::MAX } else { 1 }).collect())
+    objects_outcome_check(ObjectKind::Table, all.take(if is_list { usize::MAX } else { 1 }).collect())
 }
 
-fn check_for_objects(kind: ObjectKind, names: Vec<(Option<String>, String)>) -> OutcomeCheck {
+fn objects_outcome_check(kind: ObjectKind, names: Vec<(Option<String>, String)>) -> OutcomeCheck {
     match names.is_empty() {
         true => OutcomeCheck::Unverifiable,
         false => OutcomeCheck::Definitions(
@@ -134,7 +137,7 @@ fn check_for_objects(kind: ObjectKind, names: Vec<(Option<String>, String)>) -> 
 
 /// Parses the leading list of object names, separated by commas or TO.
 fn parse_names(tokens: &[Token]) -> Vec<(Option<String>, String)> {
-    let is_skipped = |token: &&Token| matches!(word(token), "IF" | "NOT" | "EXISTS" | "TO" | "AS");
+    let is_skipped = |token: &&Token| matches!(unquoted_word(token), "IF" | "NOT" | "EXISTS" | "TO" | "AS");
     let mut rest = tokens.iter().skip_while(is_skipped).peekable();
     let name = |token: Option<&Token>| match token {
         Some(Token::Word(name) | Token::Quoted(name)) => Some(name.to_lowercase()),
@@ -146,7 +149,7 @@ fn parse_names(tokens: &[Token]) -> Vec<(Option<String>, String)> {
             Some(_) => (Some(first), name(rest.next()).unwrap_or_default()),
             None => (None, first),
         });
-        if rest.next_if(|token| **token == Token::Symbol(b',') || word(token) == "TO").is_none() {
+        if rest.next_if(|token| **token == Token::Symbol(b',') || unquoted_word(token) == "TO").is_none() {
             break;
         }
     }
@@ -162,7 +165,12 @@ impl SessionState {
     ///
     /// # Errors
     /// Fails if the statement uses session state that a runner would lack if it resumed at this part.
-    pub(super) fn track(&mut self, tokens: &[Token], part: usize, line: usize) -> Result<(), SqlError> {
+    pub(super) fn track_statement(
+        &mut self,
+        tokens: &[Token],
+        part: usize,
+        line: usize,
+    ) -> Result<(), SqlError> {
         let mentioned: Vec<String> = (0..tokens.len()).filter_map(|at| name_at(tokens, at)).collect();
         let lost = self.0.iter().find(|(name, since)| *since != part && mentioned.contains(name));
         if let Some((name, _)) = lost {
@@ -171,10 +179,12 @@ impl SessionState {
         let has = |word: &str| mentioned.iter().any(|name| name == word);
         let reads = (has("SELECT") && !has("INFORMATION_SCHEMA"))
             || ["LAST_INSERT_ID", "ROW_COUNT", "UUID", "RAND", "NOW"].into_iter().any(has);
-        match word(&tokens[0]) {
+        match unquoted_word(&tokens[0]) {
             "CREATE" if has("TEMPORARY") => {
-                let at =
-                    tokens.iter().position(|token| word(token) == "TABLE").map_or(tokens.len(), |at| at + 1);
+                let at = tokens
+                    .iter()
+                    .position(|token| unquoted_word(token) == "TABLE")
+                    .map_or(tokens.len(), |at| at + 1);
                 self.0.extend(
                     parse_names(&tokens[at..])
                         .into_iter()
@@ -212,13 +222,13 @@ fn name_at(tokens: &[Token], at: usize) -> Option<String> {
 
 /// Returns whether this statement changes a session setting, which a runner must replay when it resumes on a new
 /// connection.
-pub(super) fn is_setting(tokens: &[Token]) -> bool {
-    matches!(word(&tokens[0]), "SET" | "USE" | "PREPARE" | "DEALLOCATE")
+pub(super) fn is_session_setting(tokens: &[Token]) -> bool {
+    matches!(unquoted_word(&tokens[0]), "SET" | "USE" | "PREPARE" | "DEALLOCATE")
 }
 
 /// Returns all names and keywords in `sql`, in uppercase, and the number of statements.
-pub(crate) fn words(sql: &str) -> (Vec<String>, usize) {
-    let all = statements(sql, Dialect::Mariadb).unwrap_or_default();
+pub(crate) fn words_and_statement_count(sql: &str) -> (Vec<String>, usize) {
+    let all = split_statements(sql, Dialect::Mariadb).unwrap_or_default();
     let words = |tokens: &[Token]| (0..tokens.len()).filter_map(|at| name_at(tokens, at)).collect::<Vec<_>>();
     (all.iter().flat_map(|statement| words(&statement.tokens)).collect(), all.len())
 }
@@ -226,15 +236,15 @@ pub(crate) fn words(sql: &str) -> (Vec<String>, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql_splitter::{ScriptPart, settings, split_script};
+    use crate::sql_splitter::{ScriptPart, setting_statements, split_script};
 
-    fn of(script: &str) -> Result<Vec<ScriptPart>, SqlError> {
+    fn split_parts(script: &str) -> Result<Vec<ScriptPart>, SqlError> {
         split_script(script, false, Dialect::Mariadb)
     }
 
     /// Describes the outcome check of a standalone statement: its object names, or the variant name.
     fn describe_check(script: &str) -> String {
-        match &of(script).unwrap()[..] {
+        match &split_parts(script).unwrap()[..] {
             [ScriptPart::Standalone(_, OutcomeCheck::Definitions(all))] => {
                 let name = |object: &SchemaObject| {
                     object
@@ -277,18 +287,18 @@ mod tests {
     fn dml_between_implicit_commits_runs_in_transactions() {
         let script = "INSERT INTO a VALUES ('it\\'s; # 5'); UPDATE a SET b = 5--3; # a comment;\nCREATE TABLE c (d int); \
              DELETE FROM a";
-        let all = of(script).unwrap();
+        let all = split_parts(script).unwrap();
         assert_eq!(all.len(), 3, "{all:?}");
         assert_eq!(all[2], ScriptPart::Transactional("DELETE FROM a".into()));
-        assert!(of("LOCK TABLES a WRITE").is_err() && of("SET autocommit = 0").is_err());
-        assert!(of("DELIMITER //\nSELECT 1 //").unwrap_err().to_string().contains("DELIMITER"));
+        assert!(split_parts("LOCK TABLES a WRITE").is_err() && split_parts("SET autocommit = 0").is_err());
+        assert!(split_parts("DELIMITER //\nSELECT 1 //").unwrap_err().to_string().contains("DELIMITER"));
     }
 
     #[test]
     fn end_of_a_routine_body_is_detected_despite_nested_blocks() {
         let body = "CREATE DEFINER=`root`@`localhost` PROCEDURE p() BEGIN IF 1 THEN SELECT 1; END IF; \
                     CASE 1 WHEN 1 THEN SELECT CASE 1 WHEN 1 THEN 2 END; END CASE; END";
-        assert_eq!(of(&format!("{body}; SELECT 1")).unwrap().len(), 2);
+        assert_eq!(split_parts(&format!("{body}; SELECT 1")).unwrap().len(), 2);
         assert_eq!(describe_check(body), "p");
     }
 
@@ -296,9 +306,9 @@ mod tests {
     fn settings_are_replayed_and_other_session_state_is_rejected() {
         let dump =
             "/*!40101 SET @old = @@sql_mode, sql_mode = '' */; CREATE TABLE a (b int); SET sql_mode = @old;";
-        let all = of(dump).unwrap();
+        let all = split_parts(dump).unwrap();
         assert_eq!(
-            settings(&all[..1], Dialect::Mariadb),
+            setting_statements(&all[..1], Dialect::Mariadb),
             ["/*!40101 SET @old = @@sql_mode, sql_mode = '' */"]
         );
         for lost in [
@@ -306,8 +316,11 @@ mod tests {
             "CREATE TEMPORARY TABLE t (a int); DROP TABLE b; SELECT * FROM t",
             "INSERT INTO a VALUES (1); DROP TABLE b; INSERT INTO c VALUES (LAST_INSERT_ID())",
         ] {
-            assert!(matches!(of(lost), Err(SqlError::SessionStateLost { line: 1, .. })), "{lost}");
-            assert!(of(&lost.replace("CREATE TABLE c (d int);", "").replace("DROP TABLE b;", "")).is_ok());
+            assert!(matches!(split_parts(lost), Err(SqlError::SessionStateLost { line: 1, .. })), "{lost}");
+            assert!(
+                split_parts(&lost.replace("CREATE TABLE c (d int);", "").replace("DROP TABLE b;", ""))
+                    .is_ok()
+            );
         }
     }
 }

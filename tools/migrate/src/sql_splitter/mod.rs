@@ -141,7 +141,7 @@ enum Token {
 }
 
 /// Returns the text of an unquoted word, or an empty string for any other token.
-fn word(token: &Token) -> &str {
+fn unquoted_word(token: &Token) -> &str {
     match token {
         Token::Word(word) => word,
         _ => "",
@@ -151,7 +151,7 @@ fn word(token: &Token) -> &str {
 /// A statement with its line number and its tokens.
 struct Statement<'a> {
     text: &'a str,
-    line: usize,
+    line_number: usize,
     tokens: Vec<Token>,
 }
 
@@ -167,8 +167,8 @@ pub(crate) fn split_script(
     let mut parts = Vec::new();
     let (mut mariadb_session, mut postgres_session) =
         (mariadb::SessionState::default(), postgres::SessionState::default());
-    for Statement { text, line, tokens } in statements(script, dialect)? {
-        let word = |at: usize| tokens.get(at).map_or("", word);
+    for Statement { text, line_number: line, tokens } in split_statements(script, dialect)? {
+        let word = |at: usize| tokens.get(at).map_or("", unquoted_word);
         // In PostgreSQL, ABORT and END are synonyms of ROLLBACK and COMMIT. ROLLBACK TO a savepoint is allowed.
         let is_txn_control = matches!(word(0), "BEGIN" | "COMMIT" | "ABORT" | "END")
             || (word(0), word(1)) == ("START", "TRANSACTION")
@@ -207,33 +207,35 @@ pub(crate) fn split_script(
             (None, _) => parts.push(ScriptPart::Transactional(text.to_owned())),
         }
         match dialect {
-            Dialect::Mariadb => mariadb_session.track(&tokens, parts.len(), line)?,
-            Dialect::Postgres => postgres_session.track(&tokens, is_standalone, parts.len(), line)?,
+            Dialect::Mariadb => mariadb_session.track_statement(&tokens, parts.len(), line)?,
+            Dialect::Postgres => {
+                postgres_session.track_statement(&tokens, is_standalone, parts.len(), line)?;
+            }
             Dialect::Sqlite => {}
         }
     }
     Ok(parts)
 }
 
-/// Returns the statements in `parts` that change session settings. A runner that resumes after these parts must replay
+/// Returns the statements in `split_parts` that change session settings. A runner that resumes after these parts must replay
 /// them first.
-pub(crate) fn settings(parts: &[ScriptPart], dialect: Dialect) -> Vec<String> {
+pub(crate) fn setting_statements(parts: &[ScriptPart], dialect: Dialect) -> Vec<String> {
     let mut all = Vec::new();
     for part in parts {
         let ScriptPart::Transactional(sql) = part else { continue };
         let is_setting = |statement: &Statement<'_>| match dialect {
-            Dialect::Mariadb => mariadb::is_setting(&statement.tokens),
-            Dialect::Postgres => postgres::is_setting(&statement.tokens),
+            Dialect::Mariadb => mariadb::is_session_setting(&statement.tokens),
+            Dialect::Postgres => postgres::is_session_setting(&statement.tokens),
             Dialect::Sqlite => false,
         };
-        let found = statements(sql, dialect).unwrap_or_default();
+        let found = split_statements(sql, dialect).unwrap_or_default();
         all.extend(found.into_iter().filter(is_setting).map(|statement| statement.text.to_owned()));
     }
     all
 }
 
 /// Splits a script into statements, without their semicolons.
-fn statements(script: &str, dialect: Dialect) -> Result<Vec<Statement<'_>>, SqlError> {
+fn split_statements(script: &str, dialect: Dialect) -> Result<Vec<Statement<'_>>, SqlError> {
     let (bytes, mut at) = (script.as_bytes(), 0);
     let (mut all, mut tokens, mut begin) = (Vec::new(), Vec::new(), 0);
     // Count lines incrementally: recounting from the start for each statement would take minutes for a long script.
@@ -282,30 +284,35 @@ fn statements(script: &str, dialect: Dialect) -> Result<Vec<Statement<'_>>, SqlE
                 _ => {}
             }
             if token == Token::Symbol(b';') && open.is_empty() {
-                push(&mut all, &script[begin..at], line, &mut tokens);
+                push_statement(&mut all, &script[begin..at], line, &mut tokens);
             } else {
                 tokens.push(token);
             }
         }
         at = end;
     }
-    push(&mut all, &script[begin..], line, &mut tokens);
+    push_statement(&mut all, &script[begin..], line, &mut tokens);
     Ok(all)
 }
 
-fn push<'a>(all: &mut Vec<Statement<'a>>, text: &'a str, line: usize, tokens: &mut Vec<Token>) {
+fn push_statement<'a>(
+    all: &mut Vec<Statement<'a>>,
+    text: &'a str,
+    line_number: usize,
+    tokens: &mut Vec<Token>,
+) {
     let mut tokens = std::mem::take(tokens);
     // Drop the marker of an executable comment: it is not part of the statement.
     if tokens.first() == Some(&Token::Symbol(b'!')) {
         tokens.remove(0);
     }
     if !tokens.is_empty() && tokens != [Token::Symbol(b';')] {
-        all.push(Statement { text: text.trim_end(), line, tokens });
+        all.push(Statement { text: text.trim_end(), line_number, tokens });
     }
 }
 
 /// Returns the 1-based line number of the byte offset `at`.
-fn line_of(script: &str, at: usize) -> usize {
+fn line_number_at(script: &str, at: usize) -> usize {
     script[..at].matches('\n').count() + 1
 }
 
@@ -336,12 +343,14 @@ fn next_token(script: &str, at: usize, dialect: Dialect) -> Result<(usize, Optio
         b'*' if is_mariadb && rest.starts_with("*/") => (at + 2, None),
         b'/' if rest.starts_with("/*") => {
             let end = end_of_comment(bytes, at, dialect);
-            (end.ok_or_else(|| SqlError::UnterminatedComment { line: line_of(script, at) })?, None)
+            (end.ok_or_else(|| SqlError::UnterminatedComment { line: line_number_at(script, at) })?, None)
         }
         b'\'' => {
             // Only `E'…'` strings have backslash escapes, except in MariaDB, where all strings do.
             let escapes = is_mariadb
-                || (at > 0 && matches!(bytes[at - 1], b'e' | b'E') && (at < 2 || !is_in_word(bytes[at - 2])));
+                || (at > 0
+                    && matches!(bytes[at - 1], b'e' | b'E')
+                    && (at < 2 || !is_word_byte(bytes[at - 2])));
             (end_of_quote(bytes, at, escapes), Some(Token::Value))
         }
         b'"' if is_mariadb => (end_of_quote(bytes, at, true), Some(Token::Value)),
@@ -356,8 +365,8 @@ fn next_token(script: &str, at: usize, dialect: Dialect) -> Result<(usize, Optio
             Some(tag) => (until(tag, at + tag.len()), Some(Token::Value)),
             None => (at + 1, Some(Token::Symbol(b'$'))),
         },
-        byte if is_in_word(byte) => {
-            let length = bytes[at..].iter().position(|byte| !is_in_word(*byte)).unwrap_or(bytes.len() - at);
+        byte if is_word_byte(byte) => {
+            let length = bytes[at..].iter().position(|byte| !is_word_byte(*byte)).unwrap_or(bytes.len() - at);
             let word = &rest[..length];
             let token = if byte.is_ascii_digit() { Token::Value } else { Token::Word(word.to_uppercase()) };
             (at + length, Some(token))
@@ -378,7 +387,7 @@ fn is_never_executed(comment: &str) -> bool {
     comment.starts_with("/*!999999") || comment.starts_with("/*M!999999")
 }
 
-fn is_in_word(byte: u8) -> bool {
+fn is_word_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || byte >= 0x80
 }
 
@@ -386,7 +395,7 @@ fn is_in_word(byte: u8) -> bool {
 fn dollar_quote_tag(rest: &str) -> Option<&str> {
     let end = rest[1..].find('$')? + 2;
     let tag = &rest[1..end - 1];
-    let is_tag = tag.bytes().all(is_in_word) && !tag.starts_with(|first: char| first.is_ascii_digit());
+    let is_tag = tag.bytes().all(is_word_byte) && !tag.starts_with(|first: char| first.is_ascii_digit());
     is_tag.then_some(&rest[..end])
 }
 
@@ -422,7 +431,7 @@ fn end_of_comment(bytes: &[u8], mut at: usize, dialect: Dialect) -> Option<usize
 mod tests {
     use super::*;
 
-    fn parts(script: &str, no_transaction: bool) -> Result<Vec<ScriptPart>, SqlError> {
+    fn split_parts(script: &str, no_transaction: bool) -> Result<Vec<ScriptPart>, SqlError> {
         super::split_script(script, no_transaction, Dialect::Postgres)
     }
 
@@ -434,14 +443,14 @@ mod tests {
     fn transactional_statements_form_one_part() {
         let script = "-- a comment; with a semicolon\nCREATE TABLE a (b text DEFAULT ';');\nINSERT INTO a VALUES ('it''s');";
         let text = "CREATE TABLE a (b text DEFAULT ';')\n;\nINSERT INTO a VALUES ('it''s')";
-        assert_eq!(parts(script, false).unwrap(), [transactional(text)]);
-        assert_eq!(parts(script, true).unwrap().len(), 2);
-        assert_eq!(parts(" ;; -- nothing\n", false).unwrap(), []);
+        assert_eq!(split_parts(script, false).unwrap(), [transactional(text)]);
+        assert_eq!(split_parts(script, true).unwrap().len(), 2);
+        assert_eq!(split_parts(" ;; -- nothing\n", false).unwrap(), []);
     }
 
     #[test]
     fn non_transactional_statement_is_standalone_with_an_outcome_check() {
-        let of = |script: &str| match &parts(script, false).unwrap()[..] {
+        let of = |script: &str| match &split_parts(script, false).unwrap()[..] {
             [ScriptPart::Standalone(_, check)] => check.clone(),
             other => panic!("{script}: {other:?}"),
         };
@@ -455,7 +464,7 @@ mod tests {
             OutcomeCheck::IndexDropped("s.\"i\"".into())
         );
         assert_eq!(of("VACUUM ANALYZE t"), OutcomeCheck::Idempotent);
-        let mixed = parts("SELECT 1; VACUUM; SELECT 2; SELECT 3", false).unwrap();
+        let mixed = split_parts("SELECT 1; VACUUM; SELECT 2; SELECT 3", false).unwrap();
         assert_eq!(mixed[0], transactional("SELECT 1"));
         assert_eq!(mixed[2], transactional("SELECT 2\n;\nSELECT 3"));
     }
@@ -465,25 +474,28 @@ mod tests {
         for script in
             ["SELECT 1;\nCOMMIT", "BEGIN; SELECT 1", "START TRANSACTION", "rollback", "SELECT 1; end"]
         {
-            assert!(parts(script, false).is_err(), "{script}");
+            assert!(split_parts(script, false).is_err(), "{script}");
         }
-        let message = parts("SELECT 1;\n\nCOMMIT;", false).unwrap_err().to_string();
+        let message = split_parts("SELECT 1;\n\nCOMMIT;", false).unwrap_err().to_string();
         assert!(message.starts_with("line 3 has COMMIT"), "{message}");
-        assert!(parts("SAVEPOINT a; ROLLBACK TO a", false).is_ok());
+        assert!(split_parts("SAVEPOINT a; ROLLBACK TO a", false).is_ok());
     }
 
     #[test]
     fn unterminated_comments_and_psql_commands_are_rejected() {
         let nested = "/* from schema/*.sql */ SELECT 1;";
-        assert_eq!(parts(nested, false), Err(SqlError::UnterminatedComment { line: 1 }));
+        assert_eq!(split_parts(nested, false), Err(SqlError::UnterminatedComment { line: 1 }));
         assert_eq!(super::split_script(nested, false, Dialect::Sqlite).unwrap(), [transactional("SELECT 1")]);
-        assert_eq!(parts("SELECT 1;\n\\connect other", false), Err(SqlError::Psql { line: 2 }));
+        assert_eq!(split_parts("SELECT 1;\n\\connect other", false), Err(SqlError::Psql { line: 2 }));
         for own in ["DROP TABLE IF EXISTS sequor_migrations", "DELETE FROM public.\"sequor_migrations\""] {
-            assert_eq!(parts(&format!("SELECT 1;\n{own};"), false), Err(SqlError::HistoryTable { line: 2 }));
+            assert_eq!(
+                split_parts(&format!("SELECT 1;\n{own};"), false),
+                Err(SqlError::HistoryTable { line: 2 })
+            );
         }
-        assert!(parts("COPY a FROM stdin;", false).is_err());
+        assert!(split_parts("COPY a FROM stdin;", false).is_err());
         let dump = "--\n\n\\restrict dGhlIGtleQ\n\nSELECT 1;\n\n\\unrestrict dGhlIGtleQ\n\n";
-        assert_eq!(parts(dump, false).unwrap(), [transactional("SELECT 1")]);
+        assert_eq!(split_parts(dump, false).unwrap(), [transactional("SELECT 1")]);
         let dump = "/*M!999999\\- enable the sandbox mode */ \n-- MariaDB dump\nSELECT 1;";
         assert_eq!(super::split_script(dump, false, Dialect::Mariadb).unwrap(), [transactional("SELECT 1")]);
         let trigger = "CREATE TRIGGER t AFTER INSERT ON e BEGIN UPDATE e SET end = new.end; END";
@@ -501,7 +513,7 @@ mod tests {
             "SELECT 1 /* a /* b */; COMMIT; */;",
         ] {
             assert_eq!(
-                parts(script, false).unwrap(),
+                split_parts(script, false).unwrap(),
                 [transactional(script.trim_end_matches(';'))],
                 "{script}"
             );

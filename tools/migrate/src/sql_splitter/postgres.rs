@@ -6,32 +6,35 @@
 //! rejected if an earlier setting would change that statement's meaning. A script is also rejected if a later part
 //! needs a temporary table, which a runner that resumes after a crash would not have.
 
-use super::{OutcomeCheck, SqlError, Token, word};
+use super::{OutcomeCheck, SqlError, Token, unquoted_word};
 
 /// Returns the outcome check for a statement that cannot run in a transaction, or `None` if it can.
 ///
 /// PostgreSQL 15 rejects these statements in a transaction (error 25001).
 pub(super) fn outcome_check(tokens: &[Token], no_transaction: bool) -> Option<OutcomeCheck> {
-    let words: Vec<&str> = tokens.iter().map(word).collect();
+    let words: Vec<&str> = tokens.iter().map(unquoted_word).collect();
     let has = |word| words.contains(&word);
     let at = |number: usize| words.get(number).copied().unwrap_or("");
     match (at(0), at(1)) {
         ("CREATE", "INDEX" | "UNIQUE") if has("CONCURRENTLY") => {
-            let table = name_after(tokens, "ON");
-            let index = name_after(tokens, "CONCURRENTLY").zip(table);
+            let table = name_after_keyword(tokens, "ON");
+            let index = name_after_keyword(tokens, "CONCURRENTLY").zip(table);
             Some(index.map_or(OutcomeCheck::Unverifiable, |(name, table)| OutcomeCheck::IndexCreated {
                 name,
                 table,
             }))
         }
         ("DROP", "INDEX") if has("CONCURRENTLY") => Some(
-            name_after(tokens, "CONCURRENTLY").map_or(OutcomeCheck::Unverifiable, OutcomeCheck::IndexDropped),
+            name_after_keyword(tokens, "CONCURRENTLY")
+                .map_or(OutcomeCheck::Unverifiable, OutcomeCheck::IndexDropped),
         ),
         ("CREATE", "DATABASE") => Some(
-            name_after(tokens, "DATABASE").map_or(OutcomeCheck::Unverifiable, OutcomeCheck::DatabaseCreated),
+            name_after_keyword(tokens, "DATABASE")
+                .map_or(OutcomeCheck::Unverifiable, OutcomeCheck::DatabaseCreated),
         ),
         ("DROP", "DATABASE") => Some(
-            name_after(tokens, "DATABASE").map_or(OutcomeCheck::Unverifiable, OutcomeCheck::DatabaseDropped),
+            name_after_keyword(tokens, "DATABASE")
+                .map_or(OutcomeCheck::Unverifiable, OutcomeCheck::DatabaseDropped),
         ),
         ("VACUUM", _) | ("ALTER", "SYSTEM") => Some(OutcomeCheck::Idempotent),
         ("REINDEX", _) if has("CONCURRENTLY") || matches!(at(1), "SCHEMA" | "DATABASE" | "SYSTEM") => {
@@ -51,7 +54,7 @@ pub(super) fn outcome_check(tokens: &[Token], no_transaction: bool) -> Option<Ou
 }
 
 /// Returns the possibly schema-qualified name after the keyword `word`, formatted for SQL.
-fn name_after(tokens: &[Token], word: &str) -> Option<String> {
+fn name_after_keyword(tokens: &[Token], word: &str) -> Option<String> {
     let at = tokens.iter().position(|token| *token == Token::Word(word.into()))? + 1;
     let skipped = ["IF", "NOT", "EXISTS", "ONLY"];
     let is_skipped = |token: &&Token| matches!(token, Token::Word(word) if skipped.contains(&word.as_str()));
@@ -78,7 +81,7 @@ pub(super) struct SessionState {
     /// The settings that can change what a statement means.
     settings: Vec<String>,
     /// Temporary tables and prepared statements, each with the part of the script that created it.
-    created: Vec<(String, usize)>,
+    temporary_objects: Vec<(String, usize)>,
 }
 
 impl SessionState {
@@ -86,7 +89,7 @@ impl SessionState {
     ///
     /// # Errors
     /// Fails if the statement depends on session state that the runner cannot provide.
-    pub(super) fn track(
+    pub(super) fn track_statement(
         &mut self,
         tokens: &[Token],
         is_standalone: bool,
@@ -96,9 +99,9 @@ impl SessionState {
         if let Some(name) = self.settings.last().filter(|_| is_standalone) {
             return Err(SqlError::SettingNotApplied { line, name: name.to_lowercase() });
         }
-        let names: Vec<&str> = tokens.iter().map(name).collect();
+        let names: Vec<&str> = tokens.iter().map(identifier_text).collect();
         let is_named = |created: &str| names.iter().any(|name| name.eq_ignore_ascii_case(created));
-        let lost = self.created.iter().find(|(created, since)| *since != part && is_named(created));
+        let lost = self.temporary_objects.iter().find(|(created, since)| *since != part && is_named(created));
         if let Some((name, _)) = lost {
             return Err(SqlError::SessionStateLost { line, name: name.to_lowercase() });
         }
@@ -106,7 +109,7 @@ impl SessionState {
         let position = |word: &str| names.iter().position(|name| *name == word);
         match at(0) {
             "RESET" => self.settings.retain(|set| at(1) != "ALL" && at(1) != set),
-            _ if is_setting(tokens) => {
+            _ if is_session_setting(tokens) => {
                 let set = match (at(0), at(1)) {
                     ("SET", "SESSION") if at(2) == "AUTHORIZATION" => at(2),
                     ("SET", "SESSION") => at(2),
@@ -126,9 +129,9 @@ impl SessionState {
                 let kind = kinds.into_iter().filter_map(position).min();
                 let rest = kind.map_or(&[][..], |kind| &names[kind + 1..]);
                 let created = rest.iter().find(|name| !["IF", "NOT", "EXISTS"].contains(name));
-                self.created.extend(created.map(|name| ((*name).to_owned(), part)));
+                self.temporary_objects.extend(created.map(|name| ((*name).to_owned(), part)));
             }
-            "PREPARE" => self.created.push((at(1).to_owned(), part)),
+            "PREPARE" => self.temporary_objects.push((at(1).to_owned(), part)),
             _ => {}
         }
         Ok(())
@@ -136,7 +139,7 @@ impl SessionState {
 }
 
 /// Returns the text of a word or a quoted identifier, or an empty string for any other token.
-fn name(token: &Token) -> &str {
+fn identifier_text(token: &Token) -> &str {
     match token {
         Token::Word(name) | Token::Quoted(name) => name,
         Token::Value | Token::Symbol(_) => "",
@@ -144,9 +147,9 @@ fn name(token: &Token) -> &str {
 }
 
 /// Returns whether a statement changes a setting for the rest of the session.
-pub(super) fn is_setting(tokens: &[Token]) -> bool {
-    let has = |word: &str| tokens.iter().any(|token| name(token) == word);
-    match (tokens.first().map_or("", name), tokens.get(1).map_or("", name)) {
+pub(super) fn is_session_setting(tokens: &[Token]) -> bool {
+    let has = |word: &str| tokens.iter().any(|token| identifier_text(token) == word);
+    match (tokens.first().map_or("", identifier_text), tokens.get(1).map_or("", identifier_text)) {
         ("SET", "LOCAL" | "CONSTRAINTS" | "TRANSACTION") => false,
         ("SET" | "RESET", _) => true,
         // The last argument of `set_config` is true if the setting is local to the transaction.
@@ -158,9 +161,9 @@ pub(super) fn is_setting(tokens: &[Token]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql_splitter::{Dialect, ScriptPart, settings, split_script};
+    use crate::sql_splitter::{Dialect, ScriptPart, setting_statements, split_script};
 
-    fn of(script: &str) -> Result<Vec<ScriptPart>, SqlError> {
+    fn split_parts(script: &str) -> Result<Vec<ScriptPart>, SqlError> {
         split_script(script, false, Dialect::Postgres)
     }
 
@@ -169,7 +172,7 @@ mod tests {
         let script =
             "SET search_path = a; SET LOCAL x = 1; DELETE FROM t; RESET search_path; VACUUM t; DELETE FROM t";
         assert_eq!(
-            settings(&of(script).unwrap()[..1], Dialect::Postgres),
+            setting_statements(&split_parts(script).unwrap()[..1], Dialect::Postgres),
             ["SET search_path = a", "RESET search_path"]
         );
         for (lost, name) in [
@@ -177,16 +180,20 @@ mod tests {
             ("SELECT set_config('search_path', '', false);\nVACUUM t", "search_path"),
             ("SET ROLE me;\nCREATE INDEX CONCURRENTLY i ON t (a)", "role"),
         ] {
-            assert_eq!(of(lost), Err(SqlError::SettingNotApplied { line: 2, name: name.into() }), "{lost}");
+            assert_eq!(
+                split_parts(lost),
+                Err(SqlError::SettingNotApplied { line: 2, name: name.into() }),
+                "{lost}"
+            );
         }
-        assert!(of("SET lock_timeout = '5s'; CREATE INDEX CONCURRENTLY i ON t (a)").is_ok());
-        assert!(of("SET ROLE me; CREATE TABLE t (a int); RESET ALL; VACUUM t").is_ok());
+        assert!(split_parts("SET lock_timeout = '5s'; CREATE INDEX CONCURRENTLY i ON t (a)").is_ok());
+        assert!(split_parts("SET ROLE me; CREATE TABLE t (a int); RESET ALL; VACUUM t").is_ok());
     }
 
     #[test]
     fn temporary_table_is_usable_only_in_the_part_that_creates_it() {
         let script = "CREATE TEMP TABLE keep AS SELECT 1; VACUUM t;\nINSERT INTO t SELECT * FROM keep";
-        assert_eq!(of(script), Err(SqlError::SessionStateLost { line: 2, name: "keep".into() }));
-        assert!(of(&script.replace("VACUUM t;", "")).is_ok());
+        assert_eq!(split_parts(script), Err(SqlError::SessionStateLost { line: 2, name: "keep".into() }));
+        assert!(split_parts(&script.replace("VACUUM t;", "")).is_ok());
     }
 }

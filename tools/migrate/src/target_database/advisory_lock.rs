@@ -33,13 +33,14 @@ impl TargetDatabase {
     pub(super) async fn acquire_advisory_lock(&mut self) -> Result<(), ApplyScriptError> {
         let (mut started, mut last_reported) = (Instant::now(), String::new());
         loop {
-            let DatabaseConnection::Mariadb(mariadb) = &mut self.database else { return Ok(()) };
+            let DatabaseConnection::Mariadb(mariadb) = &mut self.connection else { return Ok(()) };
             let Err(holder) = mariadb.try_lock().await? else { return Ok(()) };
-            self.raise_token().await?;
+            self.raise_fencing_token().await?;
             let is_hidden = holder.as_ref().is_some_and(|holder| holder.activity == SessionActivity::Hidden);
-            let may_be_standalone = is_hidden && self.states().await?.values().any(|state| state.is_in_doubt);
-            let DatabaseConnection::Mariadb(mariadb) = &mut self.database else { return Ok(()) };
-            let id = holder.as_ref().map_or("", |holder| &holder.id);
+            let may_be_standalone =
+                is_hidden && self.read_script_states().await?.values().any(|state| state.is_in_doubt);
+            let DatabaseConnection::Mariadb(mariadb) = &mut self.connection else { return Ok(()) };
+            let id = holder.as_ref().map_or("", |holder| &holder.session_id);
             let (what, report_now) = match holder.as_ref().map(|holder| (holder, &holder.activity)) {
                 Some((_, SessionActivity::Standalone(sql))) => {
                     // A standalone statement may take hours, so restart the timeout while it runs.
@@ -76,7 +77,7 @@ impl TargetDatabase {
 
     /// Resets the session state that an earlier script has set, and takes the advisory lock again.
     pub(super) async fn reset_session(&mut self) -> Result<(), ApplyScriptError> {
-        let DatabaseConnection::Mariadb(mariadb) = &mut self.database else { return Ok(()) };
+        let DatabaseConnection::Mariadb(mariadb) = &mut self.connection else { return Ok(()) };
         mariadb.reset_session().await?;
         self.acquire_advisory_lock().await
     }

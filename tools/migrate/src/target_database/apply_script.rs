@@ -6,7 +6,7 @@ use super::{ApplyScriptError, REVERT_PREFIX, ScriptState, TargetDatabase};
 use crate::{
     database::DatabaseConnection,
     migration_files::ScriptDirectives,
-    sql_splitter::{Dialect, ScriptPart, SqlError, settings, split_script},
+    sql_splitter::{Dialect, ScriptPart, SqlError, setting_statements, split_script},
 };
 
 /// The parts of an up script or a down script, ready to execute.
@@ -35,7 +35,7 @@ fn digest(parts: &[ScriptPart]) -> String {
 
 impl TargetDatabase {
     fn dialect(&self) -> Dialect {
-        match self.database {
+        match self.connection {
             DatabaseConnection::Postgres(_) => Dialect::Postgres,
             DatabaseConnection::Sqlite(_) => Dialect::Sqlite,
             DatabaseConnection::Mariadb(_) => Dialect::Mariadb,
@@ -43,17 +43,17 @@ impl TargetDatabase {
     }
 
     /// Splits a script into parts for this database's dialect.
-    pub(super) fn parts(&self, script: &str) -> Result<Vec<ScriptPart>, SqlError> {
+    pub(super) fn split_into_parts(&self, script: &str) -> Result<Vec<ScriptPart>, SqlError> {
         split_script(script, ScriptDirectives::parse(script).no_transaction, self.dialect())
     }
 
     /// Returns whether the recorded `state` matches this version of the script. If the script is not fully applied,
     /// only its started parts must match.
     pub(crate) fn matches_state(&self, script: &MigrationScript, state: &ScriptState) -> bool {
-        let started = state.parts + usize::from(state.is_in_doubt);
+        let started = state.applied_parts + usize::from(state.is_in_doubt);
         state.digest == script.digest()
             || (!state.is_done
-                && self.parts(&script.up).is_ok_and(|parts| {
+                && self.split_into_parts(&script.up).is_ok_and(|parts| {
                     started == 0 || parts.get(..started).is_some_and(|parts| state.digest == digest(parts))
                 }))
     }
@@ -61,8 +61,8 @@ impl TargetDatabase {
     /// Returns the number of parts of a script, if it has several and the database commits each one implicitly
     /// (MariaDB).
     pub(crate) fn non_atomic_part_count(&self, script: &MigrationScript) -> Option<usize> {
-        let is_mariadb = matches!(self.database, DatabaseConnection::Mariadb(_));
-        let count = self.parts(&script.up).ok()?.len();
+        let is_mariadb = matches!(self.connection, DatabaseConnection::Mariadb(_));
+        let count = self.split_into_parts(&script.up).ok()?.len();
         (is_mariadb && count > 1).then_some(count)
     }
 
@@ -77,7 +77,7 @@ impl TargetDatabase {
         script: &MigrationScript,
         state: Option<&ScriptState>,
     ) -> Result<Option<String>, ApplyScriptError> {
-        let parts = self.parts(&script.up)?;
+        let parts = self.split_into_parts(&script.up)?;
         if state.is_some_and(|state| state.is_reverting) {
             return Err(ApplyScriptError::PartiallyReverted);
         }
@@ -85,9 +85,13 @@ impl TargetDatabase {
             return Err(ApplyScriptError::AppliedPartChanged);
         }
         let plan = ScriptPlan { script: &script.name, digest: script.digest(), parts };
-        let first = state.map_or(0, |state| state.parts);
-        self.execute_plan(&plan, first, state.filter(|state| state.is_in_doubt).map(|state| &*state.evidence))
-            .await
+        let first = state.map_or(0, |state| state.applied_parts);
+        self.execute_plan(
+            &plan,
+            first,
+            state.filter(|state| state.is_in_doubt).map(|state| &*state.prior_definition_hashes),
+        )
+        .await
     }
 
     /// Reverts a script, resuming where the previous runner stopped.
@@ -101,8 +105,9 @@ impl TargetDatabase {
         down: &str,
         state: &ScriptState,
     ) -> Result<(), ApplyScriptError> {
-        let plan = ScriptPlan { script: name, digest: String::new(), parts: self.parts(down)? };
-        let evidence_before = (state.is_reverting && state.is_in_doubt).then_some(&*state.evidence);
+        let plan = ScriptPlan { script: name, digest: String::new(), parts: self.split_into_parts(down)? };
+        let evidence_before =
+            (state.is_reverting && state.is_in_doubt).then_some(&*state.prior_definition_hashes);
         self.execute_plan(&plan, state.reverted_parts, evidence_before).await.map(drop)
     }
 
@@ -115,15 +120,16 @@ impl TargetDatabase {
         mut evidence_before: Option<&str>,
     ) -> Result<Option<String>, ApplyScriptError> {
         self.reset_session().await?;
-        if let DatabaseConnection::Mariadb(_) = self.database {
-            for setting in settings(plan.parts.get(..first).unwrap_or_default(), Dialect::Mariadb) {
-                self.database.run(&setting).await?;
+        if let DatabaseConnection::Mariadb(_) = self.connection {
+            for setting in setting_statements(plan.parts.get(..first).unwrap_or_default(), Dialect::Mariadb) {
+                self.connection.run(&setting).await?;
             }
         }
         // Only PostgreSQL needs the settings replayed in each transaction. MariaDB keeps them in the session.
         let dialect = self.dialect();
-        let settings_to_replay =
-            |parts| if dialect == Dialect::Postgres { settings(parts, dialect) } else { Vec::new() };
+        let settings_to_replay = |parts| {
+            if dialect == Dialect::Postgres { setting_statements(parts, dialect) } else { Vec::new() }
+        };
         let (mut replayed, mut resolution) =
             (settings_to_replay(plan.parts.get(..first).unwrap_or_default()), None);
         for (at, part) in plan.parts.iter().enumerate().skip(first) {
@@ -152,9 +158,9 @@ impl TargetDatabase {
     ///
     /// # Errors
     /// Returns [`ApplyScriptError`] if the write fails, or if this runner was superseded.
-    pub(crate) async fn adopt(&mut self, script: &MigrationScript) -> Result<(), ApplyScriptError> {
+    pub(crate) async fn mark_applied(&mut self, script: &MigrationScript) -> Result<(), ApplyScriptError> {
         // Another tool may have applied a script that this runner would reject.
-        let parts = self.parts(&script.up).unwrap_or_default();
+        let parts = self.split_into_parts(&script.up).unwrap_or_default();
         let plan = ScriptPlan { script: &script.name, digest: script.digest(), parts };
         self.run_fenced("", &self.progress_sql(&plan, plan.parts.len(), None)).await
     }
@@ -171,9 +177,9 @@ impl TargetDatabase {
     ) -> Result<(), ApplyScriptError> {
         let (text, digest, before) = match state.is_reverting {
             true => (script.down.as_deref().unwrap_or_default(), String::new(), state.reverted_parts),
-            false => (&*script.up, script.digest(), state.parts),
+            false => (&*script.up, script.digest(), state.applied_parts),
         };
-        let plan = ScriptPlan { script: &script.name, digest, parts: self.parts(text)? };
+        let plan = ScriptPlan { script: &script.name, digest, parts: self.split_into_parts(text)? };
         self.run_fenced("", &self.progress_sql(&plan, before + usize::from(is_done), None)).await
     }
 
@@ -185,8 +191,9 @@ impl TargetDatabase {
         parts: usize,
         evidence_before: Option<&str>,
     ) -> String {
-        let (table, token) = (&self.table, self.tag.token);
-        let [name, script] = [&self.tag.name, plan.script].map(|text| self.database.literal(text));
+        let (table, token) = (&self.history_table, self.tag.fencing_token);
+        let [name, script] =
+            [&self.tag.migration_set, plan.script].map(|text| self.connection.quote_literal(text));
         let own = format!("name = {name} AND script = {script}");
         let is_done = evidence_before.is_none() && parts >= plan.parts.len();
         if plan.is_revert() {
@@ -194,16 +201,17 @@ impl TargetDatabase {
                 return format!("DELETE FROM {table} WHERE {own}");
             }
             let evidence = evidence_before.map_or("NULL".to_owned(), |evidence_before| {
-                self.database.literal(&format!("{REVERT_PREFIX}{evidence_before}"))
+                self.connection.quote_literal(&format!("{REVERT_PREFIX}{evidence_before}"))
             });
             return format!(
                 "UPDATE {table} SET alone = -{parts}, evidence = {evidence}, done_at = NULL WHERE {own}"
             );
         }
         let started = plan.parts.get(..parts + usize::from(evidence_before.is_some())).unwrap_or(&plan.parts);
-        let digest = self.database.literal(&if is_done { plan.digest.clone() } else { digest(started) });
+        let digest =
+            self.connection.quote_literal(&if is_done { plan.digest.clone() } else { digest(started) });
         let evidence = evidence_before
-            .map_or("NULL".to_owned(), |evidence_before| self.database.literal(evidence_before));
+            .map_or("NULL".to_owned(), |evidence_before| self.connection.quote_literal(evidence_before));
         let (alone, done_at) =
             (u8::from(evidence_before.is_some()), if is_done { "CONCAT(CURRENT_TIMESTAMP)" } else { "NULL" });
         format!(

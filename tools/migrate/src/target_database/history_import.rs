@@ -15,25 +15,25 @@ pub(crate) struct ForeignMigrationHistory {
     pub(crate) tool: String,
     /// The version numbers or digests of the applied migrations. A number with the prefix `<=` covers all versions up
     /// to it.
-    pub(crate) applied: Vec<String>,
+    pub(crate) applied_versions: Vec<String>,
     /// The version numbers of the migrations that failed or were interrupted.
-    pub(crate) failed: Vec<String>,
+    pub(crate) failed_versions: Vec<String>,
 }
 
 impl ForeignMigrationHistory {
     /// Returns whether the history lists the script as applied.
     pub(crate) fn has_applied(&self, script: &MigrationScript) -> bool {
-        is_listed(&self.applied, script)
+        is_listed(&self.applied_versions, script)
     }
 
     /// Returns whether the history lists the script, as applied or as failed.
-    pub(crate) fn mentions(&self, script: &MigrationScript) -> bool {
-        self.has_applied(script) || is_listed(&self.failed, script)
+    pub(crate) fn lists_script(&self, script: &MigrationScript) -> bool {
+        self.has_applied(script) || is_listed(&self.failed_versions, script)
     }
 }
 
 fn is_listed(numbers: &[String], script: &MigrationScript) -> bool {
-    let (version, digest) = (migration_files::version(&script.name), script.digest());
+    let (version, digest) = (migration_files::script_version(&script.name), script.digest());
     numbers.iter().any(|done| match done.strip_prefix("<=") {
         Some(last) => version
             .as_ref()
@@ -125,30 +125,36 @@ impl TargetDatabase {
         scripts: impl Iterator<Item = &'a MigrationScript> + Clone,
     ) -> Result<Option<ForeignMigrationHistory>, DatabaseError> {
         let mut all = self.foreign_histories().await?;
-        let known = all.iter().position(|history| scripts.clone().any(|script| history.mentions(script)));
+        let known = all.iter().position(|history| scripts.clone().any(|script| history.lists_script(script)));
         all.drain(..known.unwrap_or(0));
         Ok(all.into_iter().next())
     }
 
     async fn foreign_histories(&mut self) -> Result<Vec<ForeignMigrationHistory>, DatabaseError> {
         let (mut all, mut last) = (Vec::new(), "");
-        for (table, column, tool, done, failed) in KNOWN_TOOLS {
+        for (table, column, tool, done, failed_versions) in KNOWN_TOOLS {
             // Two tools have a table of the same name.
-            if last == *table || !self.database.columns(table).await?.iter().any(|name| name == column) {
+            if last == *table || !self.connection.column_names(table).await?.iter().any(|name| name == column)
+            {
                 continue;
             }
             last = table;
-            let [done, failed] = [self.query_versions(done).await?, self.query_versions(failed).await?];
-            all.push(ForeignMigrationHistory { tool: (*tool).to_owned(), applied: done, failed });
+            let [done, failed_versions] =
+                [self.query_versions(done).await?, self.query_versions(failed_versions).await?];
+            all.push(ForeignMigrationHistory {
+                tool: (*tool).to_owned(),
+                applied_versions: done,
+                failed_versions,
+            });
         }
-        if !self.columns().await?.is_empty() {
-            let own = self.database.literal(&self.tag.name);
+        if !self.history_table_columns().await?.is_empty() {
+            let own = self.connection.quote_literal(&self.tag.migration_set);
             let done = format!(
                 "SELECT name, digest FROM {} WHERE name <> {own} AND script <> '' AND done_at IS NOT NULL",
-                self.table
+                self.history_table
             );
             let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
-            for row in self.database.run(&done).await?.rows {
+            for row in self.connection.run(&done).await?.rows {
                 if let Ok([Some(name), Some(digest)]) = <[Option<String>; 2]>::try_from(row) {
                     names.entry(name).or_default().push(digest);
                 }
@@ -156,8 +162,8 @@ impl TargetDatabase {
             let tool = |name: &str| format!("`sequor migrate` under the name {name}");
             let named = |(name, done): (String, _)| ForeignMigrationHistory {
                 tool: tool(&name),
-                applied: done,
-                failed: Vec::new(),
+                applied_versions: done,
+                failed_versions: Vec::new(),
             };
             all.extend(names.into_iter().map(named));
         }
@@ -165,7 +171,7 @@ impl TargetDatabase {
     }
 
     async fn query_versions(&mut self, sql: &str) -> Result<Vec<String>, DatabaseError> {
-        let rows = if sql.is_empty() { Vec::new() } else { self.database.run(sql).await?.rows };
+        let rows = if sql.is_empty() { Vec::new() } else { self.connection.run(sql).await?.rows };
         Ok(rows.into_iter().filter_map(|row| row.into_iter().next().flatten()).collect())
     }
 }
@@ -179,8 +185,12 @@ mod tests {
         let is_in = |done: &str, name: &str| {
             let script = MigrationScript { name: name.to_owned(), up: "SELECT 1".to_owned(), down: None };
             let done = if done.is_empty() { script.digest() } else { done.to_owned() };
-            ForeignMigrationHistory { tool: "it".to_owned(), applied: vec![done], failed: Vec::new() }
-                .has_applied(&script)
+            ForeignMigrationHistory {
+                tool: "it".to_owned(),
+                applied_versions: vec![done],
+                failed_versions: Vec::new(),
+            }
+            .has_applied(&script)
         };
         assert!(is_in("7", "0007_a") && !is_in("7", "0006_a"));
         assert!(is_in("<=7", "0006_a") && !is_in("<=7", "0008_a"));

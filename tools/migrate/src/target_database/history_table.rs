@@ -11,13 +11,16 @@ use crate::{
 
 /// Returns the name of the history table, quoted for SQL. The table need not exist. If the address specifies a schema,
 /// the table is in that schema, so that each tenant can have its own.
-pub(super) async fn find(database: &mut DatabaseConnection, name: &str) -> Result<String, ApplyScriptError> {
+pub(super) async fn find_history_table(
+    database: &mut DatabaseConnection,
+    name: &str,
+) -> Result<String, ApplyScriptError> {
     let has_schema = match database {
         DatabaseConnection::Mariadb(mariadb) => {
-            return Ok(format!("{}.{HISTORY_TABLE}", mariadb.quoted_name()));
+            return Ok(format!("{}.{HISTORY_TABLE}", mariadb.quoted_database_name()));
         }
         DatabaseConnection::Sqlite(_) => return Ok(HISTORY_TABLE.to_owned()),
-        DatabaseConnection::Postgres(postgres) => postgres.has_schema,
+        DatabaseConnection::Postgres(postgres) => postgres.url_sets_schema,
     };
     let tables = format!(
         "SELECT quote_ident(n.nspname), pg_table_is_visible(c.oid) FROM pg_class c \
@@ -32,22 +35,22 @@ pub(super) async fn find(database: &mut DatabaseConnection, name: &str) -> Resul
         if is_visible == "t" {
             return Ok(table);
         }
-        let of_these = format!("SELECT 1 FROM {table} WHERE name = {} LIMIT 1", database.literal(name));
-        if database.value(&of_these).await?.is_some() {
+        let of_these = format!("SELECT 1 FROM {table} WHERE name = {} LIMIT 1", database.quote_literal(name));
+        if database.query_value(&of_these).await?.is_some() {
             return Err(ApplyScriptError::HistoryNotOnSearchPath { table, name: name.to_owned() });
         }
     }
-    let schema = database.value("SELECT quote_ident(current_schema())").await?;
+    let schema = database.query_value("SELECT quote_ident(current_schema())").await?;
     schema.map(|schema| format!("{schema}.{HISTORY_TABLE}")).ok_or(ApplyScriptError::NoSchema)
 }
 
 impl TargetDatabase {
     /// Returns the column names of the history table, or an empty list if it does not exist.
-    pub(super) async fn columns(&mut self) -> Result<Vec<String>, DatabaseError> {
-        let table = match self.database {
-            DatabaseConnection::Postgres(_) => &self.table,
+    pub(super) async fn history_table_columns(&mut self) -> Result<Vec<String>, DatabaseError> {
+        let table = match self.connection {
+            DatabaseConnection::Postgres(_) => &self.history_table,
             DatabaseConnection::Mariadb(_) | DatabaseConnection::Sqlite(_) => HISTORY_TABLE,
         };
-        self.database.columns(table).await
+        self.connection.column_names(table).await
     }
 }

@@ -33,8 +33,8 @@ use std::{collections::BTreeMap, time::Duration};
 use sequor_cli_common::{
     exit_codes::{CliExitCode, HasExitCode},
     process_lifecycle::print_progress,
-    slow_operation_notice::with_progress,
-    terminal::humanize::time,
+    slow_operation_notice::with_wait_notices,
+    terminal::humanize::format_elapsed,
 };
 use sequor_client::protocol::Token;
 use sequor_migrate_state::{MigrationRunner, RegisteredDatabase};
@@ -61,7 +61,11 @@ const REVERT_PREFIX: &str = "back ";
 
 /// Returns the tag for the statements of a runner.
 fn runner_tag(name: &str, run: &MigrationRunner) -> RunnerTag {
-    RunnerTag { name: name.to_owned(), cluster: run.cluster().to_string(), token: run.token().0 }
+    RunnerTag {
+        migration_set: name.to_owned(),
+        cluster: run.cluster().to_string(),
+        fencing_token: run.token().0,
+    }
 }
 
 /// Returns the error for a lock that was unavailable until the retries timed out.
@@ -69,7 +73,7 @@ fn lock_retries_exhausted(text: &str, started: Instant) -> DatabaseError {
     DatabaseError::Locked(format!(
         "{text}. Gave up after {}. Run the command again when the table is less busy; if much of the script \
          precedes this statement, move the statement into its own script",
-        time(started.elapsed())
+        format_elapsed(started.elapsed())
     ))
 }
 
@@ -77,7 +81,7 @@ fn lock_retries_exhausted(text: &str, started: Instant) -> DatabaseError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ScriptState {
     pub(crate) digest: String,
-    pub(crate) parts: usize,
+    pub(crate) applied_parts: usize,
     /// Whether the next part is a standalone statement that was started, and whose outcome is unknown.
     pub(crate) is_in_doubt: bool,
     pub(crate) is_done: bool,
@@ -85,7 +89,7 @@ pub(crate) struct ScriptState {
     pub(crate) is_reverting: bool,
     pub(crate) reverted_parts: usize,
     /// A fingerprint of the objects that the in-doubt statement changes, recorded before the statement ran.
-    evidence: String,
+    prior_definition_hashes: String,
 }
 
 /// An error from applying or reverting a script.
@@ -198,7 +202,7 @@ struct FenceRow {
     cluster: String,
     token: u64,
     /// The random value from which the database's identity is derived: see `unique_id.rs`.
-    seed: String,
+    identity_seed: String,
 }
 
 /// A connection to the database being migrated. It applies scripts and records them in the history table, under the
@@ -210,10 +214,10 @@ pub(crate) struct TargetDatabase {
     /// Whether this runner may take over the database from runners of other clusters.
     supersedes_other_clusters: bool,
     /// The name of the history table, quoted for SQL.
-    table: String,
+    history_table: String,
     /// The random seed of the database's identity. Empty until this runner has taken over the database.
-    seed: String,
-    database: DatabaseConnection,
+    identity_seed: String,
+    connection: DatabaseConnection,
 }
 
 impl TargetDatabase {
@@ -221,21 +225,24 @@ impl TargetDatabase {
     ///
     /// # Errors
     /// Returns [`ApplyScriptError`] if the connection fails, or if the history table cannot be located.
-    pub(crate) async fn inspect(address: &DatabaseAddress, name: &str) -> Result<Self, ApplyScriptError> {
-        let tag = RunnerTag { name: name.to_owned(), ..RunnerTag::default() };
-        with_progress(&address.display_name(), Box::pin(Self::connect(address, tag))).await
+    pub(crate) async fn connect_read_only(
+        address: &DatabaseAddress,
+        name: &str,
+    ) -> Result<Self, ApplyScriptError> {
+        let tag = RunnerTag { migration_set: name.to_owned(), ..RunnerTag::default() };
+        with_wait_notices(&address.display_name(), Box::pin(Self::connect(address, tag))).await
     }
 
     async fn connect(address: &DatabaseAddress, tag: RunnerTag) -> Result<Self, ApplyScriptError> {
-        let mut database = address.connect(&tag).await?;
-        let table = history_table::find(&mut database, &tag.name).await?;
+        let mut connection = address.connect(&tag).await?;
+        let history_table = history_table::find_history_table(&mut connection, &tag.migration_set).await?;
         Ok(Self {
             display_name: address.display_name(),
             tag,
             supersedes_other_clusters: false,
-            table,
-            seed: String::new(),
-            database,
+            history_table,
+            identity_seed: String::new(),
+            connection,
         })
     }
 
@@ -259,12 +266,12 @@ impl TargetDatabase {
             Self { supersedes_other_clusters, ..Self::connect(address, runner_tag(name, run)).await? };
         let holder = target.read_fence_row().await?;
         if let Some(holder @ FenceRow { cluster, .. }) = &holder {
-            if target.is_own(holder) {
+            if target.owns_fence_row(holder) {
                 // The database already holds this runner's unique token, so this runner has taken it over under another
                 // address.
                 return Err(ApplyScriptError::DuplicateDatabase(target.display_name));
             }
-            if run.earlier_clusters().iter().any(|earlier| earlier.to_string() == *cluster) {
+            if run.restored_from_clusters().iter().any(|earlier| earlier.to_string() == *cluster) {
                 print_progress(&format!(
                     "taking over {} from the cluster {cluster}, from whose backup this cluster was restored. If \
                      that cluster is still running, its runners are fenced from now on",
@@ -273,11 +280,11 @@ impl TargetDatabase {
                 target.supersedes_other_clusters = true;
             }
         }
-        target.check_cluster().await?;
-        target.seed = target.choose_seed(holder, known).await?;
+        target.check_owning_cluster().await?;
+        target.identity_seed = target.choose_identity_seed(holder, known).await?;
         target.fence_previous_runners().await?;
         target.acquire_advisory_lock().await?;
-        let identity = target.identity(&target.seed.clone()).await?;
+        let identity = target.identity(&target.identity_seed.clone()).await?;
         Ok((target, identity))
     }
 
@@ -285,8 +292,8 @@ impl TargetDatabase {
     async fn fence_previous_runners(&mut self) -> Result<(), ApplyScriptError> {
         let (started, mut rejections, mut has_reported) = (Instant::now(), 0, false);
         loop {
-            self.database.terminate_stale_sessions(self.supersedes_other_clusters).await?;
-            let Err(error) = self.raise_token().await else { return Ok(()) };
+            self.connection.terminate_stale_sessions(self.supersedes_other_clusters).await?;
+            let Err(error) = self.raise_fencing_token().await else { return Ok(()) };
             self.rollback().await;
             match error {
                 // Two runners may be creating the table concurrently.
@@ -296,7 +303,10 @@ impl TargetDatabase {
                     rejections += 1;
                 }
                 ApplyScriptError::Database(DatabaseError::Locked(text)) => {
-                    let text = format!("{text}. {}", self.database.describe_writers(&self.table).await?);
+                    let text = format!(
+                        "{text}. {}",
+                        self.connection.describe_blocking_sessions(&self.history_table).await?
+                    );
                     if started.elapsed() > LOCK_RETRY_TIMEOUT {
                         return Err(DatabaseError::Locked(text).into());
                     }
@@ -314,7 +324,7 @@ impl TargetDatabase {
             print_progress(&format!(
                 "{}: another session holds a required lock: {text}. Retrying for up to {}",
                 self.display_name,
-                time(LOCK_RETRY_TIMEOUT)
+                format_elapsed(LOCK_RETRY_TIMEOUT)
             ));
         }
     }
@@ -330,56 +340,62 @@ impl TargetDatabase {
         run: &MigrationRunner,
     ) -> Result<Self, ApplyScriptError> {
         let mut target = Self::connect(address, runner_tag(name, run)).await?;
-        let holder = target.read_fence_row().await?.filter(|holder| target.is_own(holder));
-        Ok(Self { seed: holder.ok_or(ApplyScriptError::Superseded)?.seed, ..target })
+        let holder = target.read_fence_row().await?.filter(|holder| target.owns_fence_row(holder));
+        Ok(Self { identity_seed: holder.ok_or(ApplyScriptError::Superseded)?.identity_seed, ..target })
     }
 
     /// Returns whether the connection still works. Servers close connections that are idle for too long.
     pub(crate) async fn ping(&mut self) -> bool {
-        self.database.run("SELECT 1").await.is_ok()
+        self.connection.run("SELECT 1").await.is_ok()
     }
 
     /// Reads the fence row, if it exists.
     async fn read_fence_row(&mut self) -> Result<Option<FenceRow>, DatabaseError> {
-        if self.columns().await?.is_empty() {
+        if self.history_table_columns().await?.is_empty() {
             return Ok(None);
         }
         let holder = format!(
             "SELECT digest, token, evidence FROM {} WHERE {}",
-            self.table,
+            self.history_table,
             self.fence_row_condition()
         );
-        let row = self.database.run(&holder).await?.rows.into_iter().next().unwrap_or_default();
+        let row = self.connection.run(&holder).await?.rows.into_iter().next().unwrap_or_default();
         Ok(match <[Option<String>; 3]>::try_from(row) {
-            Ok([Some(cluster), Some(token), seed]) => {
-                token.parse().ok().map(|token| FenceRow { cluster, token, seed: seed.unwrap_or_default() })
-            }
+            Ok([Some(cluster), Some(token), seed]) => token.parse().ok().map(|token| FenceRow {
+                cluster,
+                token,
+                identity_seed: seed.unwrap_or_default(),
+            }),
             _ => None,
         })
     }
 
-    fn is_own(&self, holder: &FenceRow) -> bool {
-        holder.cluster == self.tag.cluster && holder.token == self.tag.token
+    fn owns_fence_row(&self, holder: &FenceRow) -> bool {
+        holder.cluster == self.tag.cluster && holder.token == self.tag.fencing_token
     }
 
     /// Returns the SQL condition that selects the fence row.
     fn fence_row_condition(&self) -> String {
-        format!("name = {} AND script = ''", self.database.literal(&self.tag.name))
+        format!("name = {} AND script = ''", self.connection.quote_literal(&self.tag.migration_set))
     }
 
     /// Returns the SQL condition that selects the fence row only if it holds this runner's token.
     fn own_fence_row_condition(&self) -> String {
-        let cluster = self.database.literal(&self.tag.cluster);
-        format!("{} AND digest = {cluster} AND token = {}", self.fence_row_condition(), self.tag.token)
+        let cluster = self.connection.quote_literal(&self.tag.cluster);
+        format!(
+            "{} AND digest = {cluster} AND token = {}",
+            self.fence_row_condition(),
+            self.tag.fencing_token
+        )
     }
 
     /// Fails if the database belongs to another cluster that this runner does not supersede.
-    async fn check_cluster(&mut self) -> Result<(), ApplyScriptError> {
+    async fn check_owning_cluster(&mut self) -> Result<(), ApplyScriptError> {
         match self.read_fence_row().await? {
             Some(FenceRow { cluster, .. })
                 if cluster != self.tag.cluster && !self.supersedes_other_clusters =>
             {
-                let (database, name) = (self.display_name.clone(), self.tag.name.clone());
+                let (database, name) = (self.display_name.clone(), self.tag.migration_set.clone());
                 Err(ApplyScriptError::OtherCluster { database, name, cluster })
             }
             _ => Ok(()),
@@ -387,21 +403,21 @@ impl TargetDatabase {
     }
 
     /// Creates the history table if necessary, and writes the fencing token and the seed to the fence row.
-    async fn raise_token(&mut self) -> Result<(), ApplyScriptError> {
-        let columns = self.columns().await?;
-        let (table, token) = (&self.table, self.tag.token);
-        let [name, cluster, seed] =
-            [&self.tag.name, &self.tag.cluster, &self.seed].map(|text| self.database.literal(text));
+    async fn raise_fencing_token(&mut self) -> Result<(), ApplyScriptError> {
+        let columns = self.history_table_columns().await?;
+        let (table, token) = (&self.history_table, self.tag.fencing_token);
+        let [name, cluster, seed] = [&self.tag.migration_set, &self.tag.cluster, &self.identity_seed]
+            .map(|text| self.connection.quote_literal(text));
         if columns.is_empty() {
-            let (text, more) = self.database.key_type_and_table_options();
+            let (text, more) = self.connection.key_type_and_table_options();
             let create = format!(
                 "CREATE TABLE {table} (name {text} NOT NULL, script {text} NOT NULL, digest text NOT NULL, \
                  token bigint NOT NULL, parts bigint NOT NULL, alone integer NOT NULL, evidence text, done_at text, \
                  PRIMARY KEY (name, script)){more}"
             );
-            self.database.run(&create).await?;
+            self.connection.run(&create).await?;
         }
-        let (insert, more) = match self.database {
+        let (insert, more) = match self.connection {
             DatabaseConnection::Mariadb(_) => ("INSERT IGNORE", ""),
             _ => ("INSERT", "ON CONFLICT (name, script) DO NOTHING"),
         };
@@ -417,20 +433,20 @@ impl TargetDatabase {
             "UPDATE {table} SET token = {token}, digest = {cluster}, evidence = {seed} WHERE {} AND {is_predecessor}",
             self.fence_row_condition()
         );
-        let is_mariadb = matches!(self.database, DatabaseConnection::Mariadb(_));
+        let is_mariadb = matches!(self.connection, DatabaseConnection::Mariadb(_));
         self.begin().await?;
         if is_mariadb {
-            self.database.run(&format!("SET innodb_lock_wait_timeout = {LOCK_WAIT_SECONDS}")).await?;
+            self.connection.run(&format!("SET innodb_lock_wait_timeout = {LOCK_WAIT_SECONDS}")).await?;
         }
-        self.database.run(&first).await?;
-        if self.database.run(&update).await?.rows_affected != 1 {
+        self.connection.run(&first).await?;
+        if self.connection.run(&update).await?.rows_affected != 1 {
             self.rollback().await;
-            self.check_cluster().await?;
+            self.check_owning_cluster().await?;
             return Err(ApplyScriptError::Superseded);
         }
-        self.database.run("COMMIT").await?;
+        self.connection.run("COMMIT").await?;
         if is_mariadb {
-            self.database.run("SET innodb_lock_wait_timeout = DEFAULT").await?;
+            self.connection.run("SET innodb_lock_wait_timeout = DEFAULT").await?;
         }
         Ok(())
     }
@@ -439,14 +455,16 @@ impl TargetDatabase {
     ///
     /// # Errors
     /// Returns [`DatabaseError`] if the query fails, or if a row cannot be parsed.
-    pub(crate) async fn states(&mut self) -> Result<BTreeMap<String, ScriptState>, DatabaseError> {
-        if self.columns().await?.is_empty() {
+    pub(crate) async fn read_script_states(
+        &mut self,
+    ) -> Result<BTreeMap<String, ScriptState>, DatabaseError> {
+        if self.history_table_columns().await?.is_empty() {
             return Ok(BTreeMap::new());
         }
         let rows = format!(
             "SELECT script, digest, parts, alone, evidence, done_at FROM {} WHERE name = {} AND script <> ''",
-            self.table,
-            self.database.literal(&self.tag.name)
+            self.history_table,
+            self.connection.quote_literal(&self.tag.migration_set)
         );
         let state = |row: Vec<Option<String>>| {
             let [script, digest, parts, alone, evidence, done_at] =
@@ -455,12 +473,12 @@ impl TargetDatabase {
             let back = evidence.strip_prefix(REVERT_PREFIX);
             let state = ScriptState {
                 digest: digest?,
-                parts: parts?.parse().ok()?,
+                applied_parts: parts?.parse().ok()?,
                 is_in_doubt: alone > 0 || back.is_some(),
                 is_done: done_at.is_some(),
                 is_reverting: alone < 0 || back.is_some(),
                 reverted_parts: usize::try_from(-alone).unwrap_or(0),
-                evidence: back.map(str::to_owned).unwrap_or(evidence),
+                prior_definition_hashes: back.map(str::to_owned).unwrap_or(evidence),
             };
             Some((script?, state))
         };
@@ -472,7 +490,7 @@ impl TargetDatabase {
             );
             DatabaseError::Rejected(text)
         };
-        let rows = self.database.run(&rows).await?.rows.into_iter();
+        let rows = self.connection.run(&rows).await?.rows.into_iter();
         rows.map(|row| state(row).ok_or_else(unreadable)).collect()
     }
 
@@ -497,39 +515,44 @@ impl TargetDatabase {
 
     async fn try_run_fenced(&mut self, sql: &str, history_sql: &str) -> Result<(), ApplyScriptError> {
         self.begin().await?;
-        let (table, token, own) = (&self.table, self.tag.token, self.own_fence_row_condition());
-        let is_ours = match self.database {
+        let (table, token, own) =
+            (&self.history_table, self.tag.fencing_token, self.own_fence_row_condition());
+        let is_ours = match self.connection {
             // Only read the fence row, without locking it. The next runner raises the token before it gets the advisory
             // lock, and must not block on this transaction.
-            DatabaseConnection::Mariadb(_) => {
-                self.database.value(&format!("SELECT token FROM {table} WHERE {own}")).await?.is_some()
-            }
+            DatabaseConnection::Mariadb(_) => self
+                .connection
+                .query_value(&format!("SELECT token FROM {table} WHERE {own}"))
+                .await?
+                .is_some(),
             _ => {
                 let raised = format!("UPDATE {table} SET token = {token} WHERE {own}");
-                self.database.run(&raised).await?.rows_affected == 1
+                self.connection.run(&raised).await?.rows_affected == 1
             }
         };
         if !is_ours {
             return Err(ApplyScriptError::Superseded);
         }
         let count_violations = "SELECT count(*) FROM pragma_foreign_key_check";
-        let before = match self.database {
-            DatabaseConnection::Sqlite(_) if !sql.is_empty() => self.database.value(count_violations).await?,
+        let before = match self.connection {
+            DatabaseConnection::Sqlite(_) if !sql.is_empty() => {
+                self.connection.query_value(count_violations).await?
+            }
             _ => None,
         };
         if !sql.is_empty() {
-            self.database.run(sql).await?;
-            match self.database {
+            self.connection.run(sql).await?;
+            match self.connection {
                 // The script may have changed the search path or the role.
                 DatabaseConnection::Postgres(_) => {
-                    _ = self.database.run("RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL").await?;
+                    _ = self.connection.run("RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL").await?;
                 }
                 // In MariaDB, settings stay in effect for the whole script.
                 DatabaseConnection::Mariadb(_) => {}
                 DatabaseConnection::Sqlite(_) => {
                     let count =
                         |text: Option<String>| text.and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-                    let after = self.database.value(count_violations).await?;
+                    let after = self.connection.query_value(count_violations).await?;
                     if count(after) > count(before) {
                         let rejected =
                             "the script leaves foreign key violations: rows that reference deleted rows";
@@ -539,25 +562,25 @@ impl TargetDatabase {
             }
         }
         if !history_sql.is_empty() {
-            self.database.run(history_sql).await?;
+            self.connection.run(history_sql).await?;
         }
-        self.database.run("COMMIT").await?;
+        self.connection.run("COMMIT").await?;
         Ok(())
     }
 
     async fn begin(&mut self) -> Result<(), DatabaseError> {
-        if let DatabaseConnection::Mariadb(_) = self.database {
-            self.database.set_lock_timeout(LOCK_WAIT_SECONDS).await?;
+        if let DatabaseConnection::Mariadb(_) = self.connection {
+            self.connection.set_lock_timeout(LOCK_WAIT_SECONDS).await?;
         }
-        self.database.run(self.database.begin()).await?;
-        if let DatabaseConnection::Postgres(_) = self.database {
-            self.database.run(&format!("SET LOCAL lock_timeout = '{LOCK_WAIT_SECONDS}s'")).await?;
+        self.connection.run(self.connection.begin_statement()).await?;
+        if let DatabaseConnection::Postgres(_) = self.connection {
+            self.connection.run(&format!("SET LOCAL lock_timeout = '{LOCK_WAIT_SECONDS}s'")).await?;
         }
         Ok(())
     }
 
     async fn rollback(&mut self) {
         // Ignore errors: no rollback is needed if no transaction is open, or if the connection is gone.
-        let _ignored = self.database.run("ROLLBACK").await;
+        let _ignored = self.connection.run("ROLLBACK").await;
     }
 }

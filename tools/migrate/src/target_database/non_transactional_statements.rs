@@ -74,7 +74,7 @@ impl TargetDatabase {
             ScriptPart::Transactional(sql) if is_in_doubt => Ok(Some((sql, &OutcomeCheck::NonAtomic))),
             ScriptPart::Transactional(sql) => {
                 let Some(table) = self.find_non_transactional_table(sql).await? else { return Ok(None) };
-                match mariadb::words(sql).1 {
+                match mariadb::words_and_statement_count(sql).1 {
                     1 => Ok(Some((sql, &OutcomeCheck::NonAtomic))),
                     _ => Err(ApplyScriptError::NonTransactionalTable(table)),
                 }
@@ -84,11 +84,11 @@ impl TargetDatabase {
 
     /// Returns a table that `sql` references and whose storage engine cannot roll back, if any (MariaDB only).
     async fn find_non_transactional_table(&mut self, sql: &str) -> Result<Option<String>, DatabaseError> {
-        let DatabaseConnection::Mariadb(_) = self.database else { return Ok(None) };
-        let mut words = mariadb::words(sql).0;
+        let DatabaseConnection::Mariadb(_) = self.connection else { return Ok(None) };
+        let mut words = mariadb::words_and_statement_count(sql).0;
         words.sort();
         words.dedup();
-        let words: Vec<_> = words.iter().map(|word| self.database.literal(word)).collect();
+        let words: Vec<_> = words.iter().map(|word| self.connection.quote_literal(word)).collect();
         if words.is_empty() {
             return Ok(None);
         }
@@ -98,7 +98,7 @@ impl TargetDatabase {
              t.engine WHERE e.transactions <> 'YES' AND table_type = 'BASE TABLE' AND UPPER(table_name) IN \
              ({words}) AND (table_schema = DATABASE() OR UPPER(table_schema) IN ({words})) LIMIT 1"
         );
-        self.database.value(&found).await
+        self.connection.query_value(&found).await
     }
 
     /// Executes a standalone statement, retrying on lock timeouts. A failed index build leaves no invalid index behind.
@@ -107,7 +107,7 @@ impl TargetDatabase {
         self.drop_invalid_index(check).await?;
         // A statement that waits for a table lock blocks all queries behind it, so it gets a lock timeout. A concurrent
         // index build must wait for other transactions, so it gets none.
-        let uses_lock_timeout = match self.database {
+        let uses_lock_timeout = match self.connection {
             DatabaseConnection::Postgres(_) => *check == OutcomeCheck::Idempotent,
             DatabaseConnection::Mariadb(_) => *check != OutcomeCheck::NonAtomic,
             DatabaseConnection::Sqlite(_) => false,
@@ -115,14 +115,14 @@ impl TargetDatabase {
         let (mut seconds, first, mut has_reported) = (LOCK_WAIT_SECONDS, Instant::now(), false);
         for tries in 1.. {
             if uses_lock_timeout {
-                self.database.set_lock_timeout(seconds).await?;
+                self.connection.set_lock_timeout(seconds).await?;
             }
             let started = Instant::now();
-            let done = self.database.run_standalone(sql).await;
-            if matches!(self.database, DatabaseConnection::Postgres(_))
+            let done = self.connection.run_standalone(sql).await;
+            if matches!(self.connection, DatabaseConnection::Postgres(_))
                 && !matches!(done, Err(DatabaseError::ConnectionLost(_)))
             {
-                self.database.run("RESET ALL").await?;
+                self.connection.run("RESET ALL").await?;
             }
             match done {
                 Err(DatabaseError::Locked(text)) if uses_lock_timeout => {
@@ -150,9 +150,9 @@ impl TargetDatabase {
     /// Drops the index that a statement creates, if it exists and is invalid.
     async fn drop_invalid_index(&mut self, check: &OutcomeCheck) -> Result<(), DatabaseError> {
         if let OutcomeCheck::IndexCreated { name, table } = check
-            && let Some((index, false)) = self.database.index(name, table).await?
+            && let Some((index, false)) = self.connection.find_index(name, table).await?
         {
-            self.database.run_standalone(&format!("DROP INDEX CONCURRENTLY {index}")).await?;
+            self.connection.run_standalone(&format!("DROP INDEX CONCURRENTLY {index}")).await?;
         }
         Ok(())
     }
@@ -168,16 +168,18 @@ impl TargetDatabase {
         let is_done = match check {
             OutcomeCheck::IndexCreated { name, table } => {
                 self.drop_invalid_index(check).await?;
-                self.database.index(name, table).await?.is_some()
+                self.connection.find_index(name, table).await?.is_some()
             }
-            OutcomeCheck::IndexDropped(name) => {
-                self.database.value(&format!("SELECT to_regclass({})", quote_literal(name))).await?.is_none()
-            }
+            OutcomeCheck::IndexDropped(name) => self
+                .connection
+                .query_value(&format!("SELECT to_regclass({})", quote_literal(name)))
+                .await?
+                .is_none(),
             OutcomeCheck::Idempotent => false,
             OutcomeCheck::DatabaseCreated(name) | OutcomeCheck::DatabaseDropped(name) => {
                 let plain = quote_literal(name.trim_matches('"'));
                 let found = format!("SELECT datname FROM pg_database WHERE datname = {plain}");
-                self.database.value(&found).await?.is_some()
+                self.connection.query_value(&found).await?.is_some()
                     == matches!(check, OutcomeCheck::DatabaseCreated(_))
             }
             OutcomeCheck::Definitions(objects) => {
@@ -219,9 +221,11 @@ impl TargetDatabase {
 
     /// Returns the definition of a MariaDB object, or an empty string if it does not exist.
     async fn definition(&mut self, object: &SchemaObject) -> Result<String, DatabaseError> {
-        let name = self.database.literal(&object.name);
-        let schema =
-            object.schema.as_deref().map_or("DATABASE()".to_owned(), |schema| self.database.literal(schema));
+        let name = self.connection.quote_literal(&object.name);
+        let schema = object
+            .schema
+            .as_deref()
+            .map_or("DATABASE()".to_owned(), |schema| self.connection.quote_literal(schema));
         let found = |column: &str, table: &str, kind: &str| {
             format!(
                 "SELECT {column} FROM information_schema.{table} \
@@ -232,9 +236,9 @@ impl TargetDatabase {
             ObjectKind::Table => {
                 let named = "CONCAT('`', REPLACE(table_schema, '`', '``'), '`.`', REPLACE(table_name, '`', '``'), '`')";
                 let (tables, mut all) =
-                    (self.database.run(&found(named, "tables", "table")).await?.rows, String::new());
+                    (self.connection.run(&found(named, "tables", "table")).await?.rows, String::new());
                 for table in tables.into_iter().flatten().flatten() {
-                    let rows = self.database.run(&format!("SHOW CREATE TABLE {table}")).await?.rows;
+                    let rows = self.connection.run(&format!("SHOW CREATE TABLE {table}")).await?.rows;
                     all.extend(rows.into_iter().filter_map(|row| row.into_iter().nth(1).flatten()));
                 }
                 return Ok(strip_auto_increment(&all));
@@ -249,7 +253,7 @@ impl TargetDatabase {
                 )
             }
         };
-        Ok(self.database.run(&sql).await?.rows.into_iter().flatten().flatten().collect())
+        Ok(self.connection.run(&sql).await?.rows.into_iter().flatten().flatten().collect())
     }
 }
 

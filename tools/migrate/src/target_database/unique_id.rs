@@ -30,23 +30,23 @@ use crate::{
 impl TargetDatabase {
     /// Computes the identity of this database for the given seed.
     pub(super) async fn identity(&mut self, seed: &str) -> Result<RegisteredDatabase, DatabaseError> {
-        let id = xxh3_64(format!("{seed} {}", self.location().await?).as_bytes());
+        let id = xxh3_64(format!("{seed} {}", self.storage_fingerprint().await?).as_bytes());
         Ok(RegisteredDatabase { id, address: self.display_name.clone() })
     }
 
     /// Returns the seed to use from now on: the existing one, or a new one for a new or cloned database. `known` lists
     /// the registered databases.
-    pub(super) async fn choose_seed(
+    pub(super) async fn choose_identity_seed(
         &mut self,
         holder: Option<FenceRow>,
         known: &[(RegisteredDatabase, Token)],
     ) -> Result<String, DatabaseError> {
-        if let Some(FenceRow { cluster, token, seed }) = holder {
-            let id = self.identity(&seed).await?.id;
+        if let Some(FenceRow { cluster, token, identity_seed }) = holder {
+            let id = self.identity(&identity_seed).await?.id;
             let is_newer = |(known, last): &(RegisteredDatabase, Token)| known.id == id && last.0 > token;
             let is_clone = cluster == self.tag.cluster && known.iter().any(is_newer);
-            if !is_clone && !seed.is_empty() {
-                return Ok(seed);
+            if !is_clone && !identity_seed.is_empty() {
+                return Ok(identity_seed);
             }
         }
         Ok(format!("{:032x}", rand::random::<u128>()))
@@ -62,25 +62,27 @@ impl TargetDatabase {
         known: &[(RegisteredDatabase, Token)],
         own: ClusterId,
     ) -> Result<Option<RegisteredDatabase>, DatabaseError> {
-        let Some(FenceRow { cluster, token, seed }) = self.read_fence_row().await? else { return Ok(None) };
-        let identity = self.identity(&seed).await?;
+        let Some(FenceRow { cluster, token, identity_seed }) = self.read_fence_row().await? else {
+            return Ok(None);
+        };
+        let identity = self.identity(&identity_seed).await?;
         let is_known = known.iter().any(|(known, last)| *known == identity && last.0 <= token);
         Ok((is_known && cluster == own.to_string()).then_some(identity))
     }
 
-    async fn location(&mut self) -> Result<String, DatabaseError> {
-        let queries = match &self.database {
+    async fn storage_fingerprint(&mut self) -> Result<String, DatabaseError> {
+        let queries = match &self.connection {
             DatabaseConnection::Sqlite(sqlite) => return Ok(sqlite.inode.to_string()),
             DatabaseConnection::Mariadb(mariadb) => vec![format!(
                 "SELECT CONCAT_WS(' ', table_schema, UNIX_TIMESTAMP(create_time)) FROM information_schema.tables \
                  WHERE table_schema = {} AND table_name = '{HISTORY_TABLE}'",
-                self.database.literal(mariadb.database())
+                self.connection.quote_literal(mariadb.database())
             )],
             DatabaseConnection::Postgres(_) => vec![
                 format!(
                     "SELECT concat_ws(' ', current_setting('port'), oid, to_regclass({})::oid) FROM pg_database \
                      WHERE datname = current_database()",
-                    quote_literal(&self.table)
+                    quote_literal(&self.history_table)
                 ),
                 "SELECT system_identifier FROM pg_control_system()".to_owned(),
                 "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)".to_owned(),
@@ -88,7 +90,7 @@ impl TargetDatabase {
         };
         let mut values = Vec::new();
         for query in queries {
-            values.push(match self.database.value(&query).await {
+            values.push(match self.connection.query_value(&query).await {
                 // Some hosting providers deny access to these functions.
                 Err(DatabaseError::Rejected(_)) if !values.is_empty() => String::new(),
                 result => result?.unwrap_or_default(),

@@ -23,13 +23,13 @@ impl Migrator {
     ///
     /// Returns [`MigratorError::TooOld`] if a script has removed something that this version needs. The application
     /// instance must then not start.
-    pub async fn instance(&self, version: u64, ttl: Duration) -> Result<Lease, MigratorError> {
+    pub async fn register_app_instance(&self, version: u64, ttl: Duration) -> Result<Lease, MigratorError> {
         if !is_valid_name(&self.name) {
             return Err(MigratorError::InvalidName);
         }
         let (kv, lease) = (self.client.kv(), self.client.lease_for(SessionPurpose::Lock, ttl).await?);
         loop {
-            let (min_version, unchanged) = self.min_version(&kv).await?;
+            let (min_version, unchanged) = self.read_min_app_version(&kv).await?;
             if version < min_version {
                 return Err(MigratorError::TooOld { version, min_version });
             }
@@ -46,7 +46,7 @@ impl Migrator {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
-    pub async fn versions(&self) -> Result<Vec<(u64, usize)>, KvError> {
+    pub async fn running_app_versions(&self) -> Result<Vec<(u64, usize)>, KvError> {
         let prefix = INSTANCE.key(&self.name);
         let live =
             self.client.kv().all(RangeQuery::new(KeyRange::prefix(prefix.clone())).keys_only()).await?;
@@ -64,7 +64,7 @@ impl Migrator {
 
     /// Returns the minimum version that may start, and a compare that succeeds unless the minimum has been raised
     /// since.
-    async fn min_version(&self, kv: &Kv) -> Result<(u64, Compare), KvError> {
+    async fn read_min_app_version(&self, kv: &Kv) -> Result<(u64, Compare), KvError> {
         let keys = MIN_VERSION.range(&self.name);
         let (all, mut min_version) = (kv.all(RangeQuery::new(keys.clone())).await?, 0);
         for item in all.page.items {
@@ -79,7 +79,7 @@ impl Migrator {
     }
 
     /// Returns a compare that succeeds if no version older than `min_version` is running.
-    pub(super) fn no_version_below(&self, min_version: u64) -> Compare {
+    pub(super) fn no_older_version_compare(&self, min_version: u64) -> Compare {
         let older = KeyRange::between(
             INSTANCE.key(&self.name),
             INSTANCE.subkey(&self.name, format!("{min_version:020}")),

@@ -69,7 +69,7 @@ impl Migrator {
         let all = self.client.kv().all(RangeQuery::new(KeyRange::prefix(prefix)).keys_only()).await?;
         let items = all.page.items.into_iter();
         let rank = |item: KeyValue| {
-            parse_decimal(last_part(&item.key)).ok_or_else(|| DecodeError::malformed(&item.key).into())
+            parse_decimal(last_key_segment(&item.key)).ok_or_else(|| DecodeError::malformed(&item.key).into())
         };
         items.map(rank).collect()
     }
@@ -80,7 +80,10 @@ impl Migrator {
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if a key refers to an
     /// unregistered database.
-    pub async fn started_in(&self, migration: &Migration) -> Result<Vec<RegisteredDatabase>, KvError> {
+    pub async fn databases_that_started(
+        &self,
+        migration: &Migration,
+    ) -> Result<Vec<RegisteredDatabase>, KvError> {
         let started = RangeQuery::new(KeyRange::prefix(self.started_prefix(migration.rank))).keys_only();
         let started = self.client.kv().all(started).await?.page.items;
         let known = self.databases().await?;
@@ -111,11 +114,11 @@ impl Migrator {
     }
 }
 
-fn last_part(key: &[u8]) -> &[u8] {
+fn last_key_segment(key: &[u8]) -> &[u8] {
     key.rsplit(|byte| *byte == 0).next().unwrap_or_default()
 }
 
 /// Parses the database ID at the end of a key.
 fn parse_database_id(key: &[u8]) -> Option<u64> {
-    u64::from_str_radix(std::str::from_utf8(last_part(key)).ok()?, 16).ok()
+    u64::from_str_radix(std::str::from_utf8(last_key_segment(key)).ok()?, 16).ok()
 }

@@ -1,10 +1,10 @@
-//! The event log (event_writer) of a job: the ordered, append-only history of its events.
+//! The event log of a migration set: the ordered, append-only history of its events.
 //!
 //! ```text
 //!   PREFIX TOKEN INDEX -> TimedEvent   16 and 8 hexadecimal digits; a large event is chunked (`chunked_value.rs`)
 //! ```
 //!
-//! Only the holder of the job's lock writes to the event log. Fencing tokens increase with each holder and indexes with
+//! Only the holder of the migration lock writes to the event log. Fencing tokens increase with each holder and indexes with
 //! each event, so the keys sort chronologically. Events are immutable.
 
 use std::time::Duration;
@@ -15,10 +15,9 @@ use sequor_client::{
     protocol::{Rejection, Revision},
     stored::{DecodeError, StoredValue},
 };
+use sequor_jobs::chunked_value;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
-
-use sequor_jobs::chunked_value;
 
 /// Delay before a failed write is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);

@@ -178,14 +178,16 @@ impl Migrator {
             if value.len() > CHUNKED_VALUE_BYTES_MAX {
                 return Err(MigratorError::TooLong { script: script.name.clone(), bytes: value.len() });
             }
-            while let Some(ScriptPublishPlan { rank, conditions, increment }) =
+            while let Some(ScriptPublishPlan { rank, conditions, counter_increment }) =
                 self.plan_publication(&published, &next, script)
             {
                 let put = chunked_value::put(&kv, &conditions, &self.script_key(rank), &value).await?;
                 let done = match put {
                     Some(put) => Some(
-                        kv.transact(put.into_iter().chain(increment).fold(conditions, Transaction::then))
-                            .await?,
+                        kv.transact(
+                            put.into_iter().chain(counter_increment).fold(conditions, Transaction::then),
+                        )
+                        .await?,
                     ),
                     None => None,
                 };
@@ -210,7 +212,7 @@ impl Migrator {
                 if let Some(existing) =
                     existing.filter(|existing| existing.script.digest() != script.digest())
                 {
-                    let databases = self.started_in(existing).await?;
+                    let databases = self.databases_that_started(existing).await?;
                     if !databases.is_empty() {
                         let (published, changed) =
                             (Box::new(existing.script.clone()), Box::new(script.clone()));
@@ -231,11 +233,11 @@ impl Migrator {
     ) -> Option<ScriptPublishPlan> {
         let Some(existing) = published.iter().find(|existing| existing.script.name == script.name) else {
             let (rank, unchanged) = next.clone();
-            let increment = Some(Op::put(NEXT_RANK.key(&self.name), Counter(rank + 1).encode()));
+            let counter_increment = Some(Op::put(NEXT_RANK.key(&self.name), Counter(rank + 1).encode()));
             return Some(ScriptPublishPlan {
                 rank,
                 conditions: Transaction::new().when(unchanged),
-                increment,
+                counter_increment,
             });
         };
         if existing.script == *script {
@@ -255,7 +257,7 @@ impl Migrator {
                 0,
             ));
         }
-        Some(ScriptPublishPlan { rank: existing.rank, conditions, increment: None })
+        Some(ScriptPublishPlan { rank: existing.rank, conditions, counter_increment: None })
     }
 
     /// Returns the published scripts in order.
@@ -306,8 +308,8 @@ impl Migrator {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
-    pub async fn runner(&self) -> Result<Option<String>, KvError> {
-        let holders = self.client.holders(&self.lock_name()).await?;
+    pub async fn current_runner_name(&self) -> Result<Option<String>, KvError> {
+        let holders = self.client.locks().holders(&self.lock_name()).await?;
         Ok(holders.first().map(|holder| String::from_utf8_lossy(&holder.value).into_owned()))
     }
 
@@ -317,34 +319,44 @@ impl Migrator {
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
     pub async fn waiter_count(&self) -> Result<usize, KvError> {
-        let all = self.client.lock_entries(&self.lock_name()).await?;
+        let all = self.client.locks().entries(&self.lock_name()).await?;
         Ok(all.iter().filter(|claimant| claimant.token.is_none()).count())
     }
 
-    /// Waits for the migration lock and returns the runner. Other clients see `runner` as the holder's name. If the
+    /// Waits for the migration lock and returns the runner. Other clients see `runner_name` as the holder's name. If the
     /// runner sends no keep-alive for `ttl` (500 ms to one hour), the next waiter takes over.
     ///
     /// # Errors
     ///
     /// Returns [`MigratorError::Lock`] if the lock cannot be acquired, and [`MigratorError::Kv`] if the list of cluster
     /// IDs cannot be read or updated.
-    pub async fn acquire(
+    pub async fn acquire_runner(
         &self,
-        runner: impl Into<String>,
+        runner_name: impl Into<String>,
         ttl: Duration,
     ) -> Result<MigrationRunner, MigratorError> {
-        let runner = runner.into();
+        if !is_valid_name(&self.name) {
+            return Err(MigratorError::InvalidName);
+        }
+
+        let runner_name = runner_name.into();
         let lock = self
             .client
             .lock(self.lock_name())
             .allow_reserved_name()
             .ttl(ttl)
-            .value(runner.clone())
+            .value(runner_name.clone())
             .acquire()
             .await?;
-        let earlier_clusters = self.register_cluster(lock.kv()).await?;
+        let restored_from_clusters = self.register_cluster(lock.kv()).await?;
         let event_writer = EventWriter::new(EVENT.key(&self.name));
-        Ok(MigrationRunner { migrator: self.clone(), earlier_clusters, lock, event_writer, runner })
+        Ok(MigrationRunner {
+            migrator: self.clone(),
+            restored_from_clusters,
+            lock,
+            event_writer,
+            runner_name,
+        })
     }
 
     /// Adds this cluster to the lineage of the migration set, and returns the earlier clusters.
@@ -420,5 +432,5 @@ struct ScriptPublishPlan {
     /// Compares that succeed unless another client has changed the order or this script.
     conditions: Transaction,
     /// The op that increments the script counter, if the script is new.
-    increment: Option<Op>,
+    counter_increment: Option<Op>,
 }

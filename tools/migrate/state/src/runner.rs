@@ -13,14 +13,14 @@ use super::{
     keys::{MinVersion, StoredDatabase},
 };
 
-/// The holder of the migration lock, which records the progress of migrations. Created by [`Migrator::acquire`].
+/// The holder of the migration lock, which records the progress of migrations. Created by [`Migrator::acquire_runner`].
 #[derive(Debug)]
 pub struct MigrationRunner {
     pub(super) migrator: Migrator,
-    pub(super) earlier_clusters: Vec<ClusterId>,
+    pub(super) restored_from_clusters: Vec<ClusterId>,
     pub(super) lock: Lock,
     pub(super) event_writer: EventWriter,
-    pub(super) runner: String,
+    pub(super) runner_name: String,
 }
 
 impl MigrationRunner {
@@ -40,12 +40,12 @@ impl MigrationRunner {
     /// Returns the clusters from whose backups this cluster was restored. All their runners count as earlier than this
     /// runner.
     #[must_use]
-    pub fn earlier_clusters(&self) -> &[ClusterId] {
-        &self.earlier_clusters
+    pub fn restored_from_clusters(&self) -> &[ClusterId] {
+        &self.restored_from_clusters
     }
 
     /// Completes when the lock is lost, after which another runner may take over.
-    pub fn lost(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub fn lock_lost(&self) -> impl Future<Output = ()> + Send + use<> {
         self.lock.lost()
     }
 
@@ -53,12 +53,12 @@ impl MigrationRunner {
     ///
     /// # Errors
     ///
-    /// Fails under the same conditions as [`MigrationRunner::record`].
+    /// Fails under the same conditions as [`MigrationRunner::record_event`].
     pub async fn register_database(&self, database: &RegisteredDatabase) -> Result<(), MigratorError> {
-        self.write(self.register_op(database)).await
+        self.write_fenced(self.register_database_op(database)).await
     }
 
-    fn register_op(&self, database: &RegisteredDatabase) -> Op {
+    fn register_database_op(&self, database: &RegisteredDatabase) -> Op {
         let value = StoredDatabase { address: database.address.clone(), runner_token: self.token() }.encode();
         Op::put(self.migrator.database_key(database), value)
     }
@@ -68,7 +68,7 @@ impl MigrationRunner {
     ///
     /// # Errors
     ///
-    /// Fails under the same conditions as [`MigrationRunner::record`]. After an error, some scripts may already be
+    /// Fails under the same conditions as [`MigrationRunner::record_event`]. After an error, some scripts may already be
     /// recorded as reverted.
     pub async fn unregister_database(
         &mut self,
@@ -81,7 +81,7 @@ impl MigrationRunner {
         for migration in &applied {
             self.record_undo(migration, database, reason).await?;
         }
-        self.write(Op::delete(KeyRange::One(self.migrator.database_key(database)))).await?;
+        self.write_fenced(Op::delete(KeyRange::One(self.migrator.database_key(database)))).await?;
         Ok(applied)
     }
 
@@ -90,20 +90,20 @@ impl MigrationRunner {
     ///
     /// # Errors
     ///
-    /// Fails under the same conditions as [`MigrationRunner::record`]. After an error, some scripts may already be
+    /// Fails under the same conditions as [`MigrationRunner::record_event`]. After an error, some scripts may already be
     /// withdrawn.
     pub async fn withdraw(&self, migrations: &[&Migration]) -> Result<Vec<String>, MigratorError> {
         let (used, mut withdrawn) = (self.migrator.started_ranks(None).await?, Vec::new());
         for Migration { rank, script, .. } in migrations.iter().filter(|it| !used.contains(&it.rank)) {
             let key = self.migrator.script_key(*rank);
-            self.write(Op::delete(KeyRange::between(key.clone(), key_after(&key)))).await?;
+            self.write_fenced(Op::delete(KeyRange::between(key.clone(), key_after(&key)))).await?;
             withdrawn.push(script.name.clone());
         }
         Ok(withdrawn)
     }
 
     /// Applies one op, provided that this runner still holds the lock.
-    async fn write(&self, op: Op) -> Result<(), MigratorError> {
+    async fn write_fenced(&self, op: Op) -> Result<(), MigratorError> {
         let done = self.lock.kv().transact(self.lock.transaction().then(op)).await?;
         done.failed_compare.map_or(Ok(()), |_| Err(LockError::Lost.into()))
     }
@@ -130,9 +130,10 @@ impl MigrationRunner {
         );
         let start_ops = self.mark_started_ops(migration, database, min_version);
         let (script, database) = (migration.script.name.clone(), database.to_string());
-        let event = MigrationEvent::Started { script, database, runner: self.runner.clone() };
+        let event = MigrationEvent::Started { script, database, runner: self.runner_name.clone() };
         let extend = |note: Transaction| {
-            let no_older_version = min_version.map(|min_version| migrator.no_version_below(min_version));
+            let no_older_version =
+                min_version.map(|min_version| migrator.no_older_version_compare(min_version));
             let note = no_older_version.into_iter().fold(note.when(same.clone()), Transaction::when);
             start_ops.iter().cloned().fold(note, Transaction::then)
         };
@@ -140,7 +141,8 @@ impl MigrationRunner {
             None => Ok(()),
             Some(0) => Err(MigratorError::Republished),
             Some(_) => {
-                let version = migrator.versions().await?.first().map_or(0, |(version, _)| *version);
+                let version =
+                    migrator.running_app_versions().await?.first().map_or(0, |(version, _)| *version);
                 Err(MigratorError::OldVersionRunning {
                     version,
                     min_version: min_version.unwrap_or_default(),
@@ -166,7 +168,7 @@ impl MigrationRunner {
             .into_iter()
             .map(|key| Op::put(key, ""))
             .chain(needs)
-            .chain([self.register_op(database)])
+            .chain([self.register_database_op(database)])
             .collect()
     }
 
@@ -175,7 +177,7 @@ impl MigrationRunner {
     ///
     /// # Errors
     ///
-    /// Fails under the same conditions as [`MigrationRunner::record`].
+    /// Fails under the same conditions as [`MigrationRunner::record_event`].
     pub async fn record_failure(
         &mut self,
         migration: &Migration,
@@ -193,7 +195,7 @@ impl MigrationRunner {
     ///
     /// # Errors
     ///
-    /// Fails under the same conditions as [`MigrationRunner::record`].
+    /// Fails under the same conditions as [`MigrationRunner::record_event`].
     pub async fn record_resolution(
         &mut self,
         migration: &Migration,
@@ -214,7 +216,7 @@ impl MigrationRunner {
         may_change: bool,
     ) -> Result<(), MigratorError> {
         let free = Op::delete(KeyRange::One(self.migrator.started_key(migration.rank, database)));
-        self.record_with(event, may_change.then_some(free).as_slice()).await
+        self.record_event_with_ops(event, may_change.then_some(free).as_slice()).await
     }
 
     /// Records that a script was already applied by other means, which makes it immutable. If `min_version` is given,
@@ -222,8 +224,8 @@ impl MigrationRunner {
     ///
     /// # Errors
     ///
-    /// Fails under the same conditions as [`MigrationRunner::record`].
-    pub async fn adopt(
+    /// Fails under the same conditions as [`MigrationRunner::record_event`].
+    pub async fn record_adoption(
         &mut self,
         migration: &Migration,
         database: &RegisteredDatabase,
@@ -232,7 +234,7 @@ impl MigrationRunner {
     ) -> Result<(), MigratorError> {
         let (script, source) = (migration.script.name.clone(), source.to_owned());
         let event = MigrationEvent::Adopted { script, database: database.to_string(), source };
-        self.record_with(&event, &self.mark_started_ops(migration, database, min_version)).await
+        self.record_event_with_ops(&event, &self.mark_started_ops(migration, database, min_version)).await
     }
 
     /// Records that a script is no longer applied to `database`, and why. The script becomes mutable again unless it is
@@ -241,7 +243,7 @@ impl MigrationRunner {
     ///
     /// # Errors
     ///
-    /// Fails under the same conditions as [`MigrationRunner::record`].
+    /// Fails under the same conditions as [`MigrationRunner::record_event`].
     pub async fn record_undo(
         &mut self,
         migration: &Migration,
@@ -256,7 +258,7 @@ impl MigrationRunner {
         ];
         let (script, database) = (migration.script.name.clone(), database.to_string());
         let event = MigrationEvent::Undone { script, database, reason: reason.to_owned() };
-        self.record_with(&event, &keys.map(|key| Op::delete(KeyRange::One(key)))).await
+        self.record_event_with_ops(&event, &keys.map(|key| Op::delete(KeyRange::One(key)))).await
     }
 
     /// Records a migration event.
@@ -264,11 +266,15 @@ impl MigrationRunner {
     /// # Errors
     ///
     /// Returns [`MigratorError::Lock`] if the lock was lost, in which case nothing is recorded, or if the write fails.
-    pub async fn record(&mut self, event: MigrationEvent) -> Result<(), MigratorError> {
-        self.record_with(&event, &[]).await
+    pub async fn record_event(&mut self, event: MigrationEvent) -> Result<(), MigratorError> {
+        self.record_event_with_ops(&event, &[]).await
     }
 
-    async fn record_with(&mut self, event: &MigrationEvent, ops: &[Op]) -> Result<(), MigratorError> {
+    async fn record_event_with_ops(
+        &mut self,
+        event: &MigrationEvent,
+        ops: &[Op],
+    ) -> Result<(), MigratorError> {
         self.event_writer
             .append(&self.lock, event, |note| ops.iter().cloned().fold(note, Transaction::then))
             .await?;

@@ -25,13 +25,13 @@ fn database(id: u64) -> RegisteredDatabase {
 fn event_reader_returns_each_event_once() {
     simulate(1, 1, |cluster| async move {
         let migrator = Migrator::new(&cluster.client().await.unwrap(), "shop");
-        let mut run = migrator.acquire("host", TTL).await.unwrap();
+        let mut run = migrator.acquire_runner("host", TTL).await.unwrap();
         let done = |took_ms| MigrationEvent::Done { script: "a".into(), database: "b".into(), took_ms };
-        run.record(done(1)).await.unwrap();
+        run.record_event(done(1)).await.unwrap();
         let mut reader = migrator.event_reader().await.unwrap();
         for took_ms in [2, 3] {
             assert_eq!(reader.read().await.unwrap(), []);
-            run.record(done(took_ms)).await.unwrap();
+            run.record_event(done(took_ms)).await.unwrap();
             let read = reader.read().await.unwrap();
             assert!(read.into_iter().map(|noted| noted.event).eq([done(took_ms)]));
         }
@@ -62,10 +62,14 @@ fn events_are_timestamped_with_the_simulated_clock() {
         let migrator = Migrator::new(&client, "shop");
         sleep(Duration::from_secs(86_400)).await;
         let before_ms = client.wall_clock_ms();
-        let mut run = migrator.acquire("host", TTL).await.unwrap();
-        run.record(MigrationEvent::Undone { script: "a".into(), database: "b".into(), reason: "c".into() })
-            .await
-            .unwrap();
+        let mut run = migrator.acquire_runner("host", TTL).await.unwrap();
+        run.record_event(MigrationEvent::Undone {
+            script: "a".into(),
+            database: "b".into(),
+            reason: "c".into(),
+        })
+        .await
+        .unwrap();
         let noted = migrator.events().await.unwrap();
         assert!((before_ms..=client.wall_clock_ms()).contains(&noted[0].at_ms), "{noted:?}");
     });
@@ -77,7 +81,7 @@ fn started_script_can_change_only_after_a_correctable_failure() {
         let client = cluster.client().await.unwrap();
         let migrator = Migrator::new(&client, "shop");
         migrator.publish(&[script(1, "SELEKT 1")]).await.unwrap();
-        let mut run = migrator.acquire("host", TTL).await.unwrap();
+        let mut run = migrator.acquire_runner("host", TTL).await.unwrap();
         let migration = migrator.migrations().await.unwrap().remove(0);
         let corrected = [script(1, "SELECT 1")];
 
@@ -98,12 +102,12 @@ fn script_can_change_after_it_is_reverted_in_all_databases() {
         let client = cluster.client().await.unwrap();
         let migrator = Migrator::new(&client, "shop");
         migrator.publish(&[script(1, "SELECT 1")]).await.unwrap();
-        let mut run = migrator.acquire("host", TTL).await.unwrap();
+        let mut run = migrator.acquire_runner("host", TTL).await.unwrap();
         let migration = migrator.migrations().await.unwrap().remove(0);
         for database in [database(1), database(2)] {
             run.record_start(&migration, &database, None).await.unwrap();
             let (script, database) = ("0001".to_owned(), database.to_string());
-            run.record(MigrationEvent::Done { script, database, took_ms: 1 }).await.unwrap();
+            run.record_event(MigrationEvent::Done { script, database, took_ms: 1 }).await.unwrap();
         }
         let changed = [script(1, "SELECT 2")];
         run.record_undo(&migration, &database(1), "reverted").await.unwrap();

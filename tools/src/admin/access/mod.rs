@@ -191,15 +191,15 @@ pub(crate) async fn run(
     let connected = connection::connect(global).await?;
     let work = async {
         match args.command {
-            AccessCommand::Grant { client, rules } => Ok(connected.allow(&client, &rules).await?),
+            AccessCommand::Grant { client, rules } => Ok(connected.acls().grant(&client, &rules).await?),
             AccessCommand::Revoke { client, rules, all } => revoke(&connected, &client, rules, all).await,
-            AccessCommand::List { client, output } => list(&connected, client.as_deref(), output).await,
+            AccessCommand::List { client, output } => list_acls(&connected, client.as_deref(), output).await,
             AccessCommand::Explain { client, rule, command } => {
                 let rule = rule.map_or_else(|| required_acl_rule::required_rule(program, &command), Ok)?;
-                explain(&connected, &client, &rule).await
+                explain_access(&connected, &client, &rule).await
             }
             AccessCommand::History { limit, since, output } => {
-                history(&connected, limit, since, output).await
+                print_acl_history(&connected, limit, since, output).await
             }
         }
     };
@@ -209,18 +209,18 @@ pub(crate) async fn run(
 }
 
 async fn revoke(connected: &Client, client: &str, rules: Vec<AclRule>, all: bool) -> Result<(), CliError> {
-    let granted = connected.rules().await?.remove(client).unwrap_or_default();
+    let granted = connected.acls().list().await?.remove(client).unwrap_or_default();
     let revoked = if all { &granted } else { &rules };
-    connected.disallow(client, revoked).await?;
+    connected.acls().revoke(client, revoked).await?;
     if revoked.is_empty() {
         return Err(CliExitCode::Precondition
-            .because(format!("nothing was revoked: {client} has no rules. See `sequor access list`")));
+            .with_message(format!("nothing was revoked: {client} has no rules. See `sequor access list`")));
     }
     let remaining: Vec<_> = granted.iter().filter(|rule| !revoked.contains(rule)).cloned().collect();
     for rule in revoked.iter().filter(|rule| !matches!(rule, AclRule::Limit(..))) {
         if let Some(by) = covering_rules(&remaining, rule) {
             let text = format!("{client} still has `{rule}` through {by}");
-            buffered_stdout::notice("sequor access", &sanitize(&text));
+            buffered_stdout::print_notice("sequor access", &sanitize(&text));
         }
     }
     Ok(())
@@ -230,32 +230,32 @@ async fn revoke(connected: &Client, client: &str, rules: Vec<AclRule>, all: bool
 /// it.
 fn covering_rules(rules: &[AclRule], wanted: &AclRule) -> Option<String> {
     let by = |wanted: &AclPermission| {
-        rules.iter().find(|rule| rule.permissions().iter().any(|grant| grant.covers(wanted)))
+        rules.iter().find(|rule| rule.permissions().iter().any(|grant| grant.implies(wanted)))
     };
     let mut by: Vec<_> = wanted.permissions().iter().map(by).collect::<Option<_>>()?;
     by.dedup();
     Some(by.into_iter().map(|rule| format!("`{rule}`")).collect::<Vec<_>>().join(" and "))
 }
 
-async fn list(connected: &Client, only: Option<&str>, format: OutputFormat) -> Result<(), CliError> {
+async fn list_acls(connected: &Client, only: Option<&str>, format: OutputFormat) -> Result<(), CliError> {
     let mut output = BufferedStdout::new();
     let mut table = Table::new(["client", "rule"]);
-    let rules = connected.rules().await?;
+    let rules = connected.acls().list().await?;
     for (client, rules) in rules.iter().filter(|(client, _)| only.is_none_or(|only| only == **client)) {
         for rule in rules.iter().map(ToString::to_string) {
             match format {
                 OutputFormat::Json => output.push_json(&AclRuleJson { client, rule }),
-                OutputFormat::Table => table.row(RowStyle::Plain, [sanitize(client), sanitize(&rule)]),
+                OutputFormat::Table => table.add_row(RowStyle::Plain, [sanitize(client), sanitize(&rule)]),
             }
         }
     }
     if format == OutputFormat::Table {
-        output.buffer().extend_from_slice(table.text(2..2).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(2..2).as_bytes());
     }
     output.flush().await
 }
 
-async fn history(
+async fn print_acl_history(
     connected: &Client,
     limit: u32,
     since: Option<TimeArg>,
@@ -263,10 +263,10 @@ async fn history(
 ) -> Result<(), CliError> {
     let (mut output, mut table) = (BufferedStdout::new(), Table::new(["time", "client", "change", "target"]));
     let changes = match since {
-        None => connected.audit(limit).await?,
+        None => connected.acls().audit_log(limit).await?,
         Some(since) => {
-            let since_ms = since.time_ms(connected.time_ms().await?);
-            let all = connected.audit(u32::MAX).await?;
+            let since_ms = since.to_unix_ms(connected.time_ms().await?);
+            let all = connected.acls().audit_log(u32::MAX).await?;
             all.into_iter().filter(|audited| audited.at_ms >= since_ms).collect()
         }
     };
@@ -276,7 +276,7 @@ async fn history(
             OutputFormat::Table => {
                 let AuditEntry { at_ms, client, change, target: of, impersonator } = audited;
                 let client = impersonator.map_or(client.clone(), |proxy| format!("{client} through {proxy}"));
-                table.row(
+                table.add_row(
                     RowStyle::Plain,
                     [humanize::format_timestamp(at_ms), sanitize(&client), sanitize(&change), sanitize(&of)],
                 );
@@ -284,14 +284,14 @@ async fn history(
         }
     }
     if format == OutputFormat::Table {
-        output.buffer().extend_from_slice(table.text(..0).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
     }
     output.flush().await
 }
 
-async fn explain(connected: &Client, client: &str, wanted: &AclRule) -> Result<(), CliError> {
+async fn explain_access(connected: &Client, client: &str, wanted: &AclRule) -> Result<(), CliError> {
     if let AclRule::Limit(..) = wanted {
-        return Err(CliExitCode::Usage.because(
+        return Err(CliExitCode::Usage.with_message(
             "cannot explain access for a quota: a quota grants no access. `sequor access list` shows the \
              quotas of a client",
         ));
@@ -299,12 +299,12 @@ async fn explain(connected: &Client, client: &str, wanted: &AclRule) -> Result<(
     if client == ADMINISTRATOR {
         return buffered_stdout::print(&format!("yes: {ADMINISTRATOR} may do everything\n"));
     }
-    let rules = connected.rules().await?.remove(client).unwrap_or_default();
+    let rules = connected.acls().list().await?.remove(client).unwrap_or_default();
     match covering_rules(&rules, wanted) {
         Some(by) => {
             buffered_stdout::print(&sanitize_lines(&format!("yes: {client} has `{wanted}` through {by}\n")))
         }
-        None => Err(CliExitCode::NotAllowed.because(format!(
+        None => Err(CliExitCode::NotAllowed.with_message(format!(
             "no: {client} lacks the rule `{wanted}`. Grant it with `sequor access grant {client} '{wanted}'`"
         ))),
     }

@@ -41,7 +41,7 @@ const RULE_TEMPLATES: &[(&str, &[&str])] = &[
 pub(super) fn required_rule(program: clap::Command, command: &[OsString]) -> Result<AclRule, CliError> {
     let line = [OsString::from("sequor")].into_iter().chain(command.iter().cloned());
     let matches = program.try_get_matches_from(line);
-    let matches = matches.map_err(|error| CliExitCode::Usage.because(error.to_string().trim_end()))?;
+    let matches = matches.map_err(|error| CliExitCode::Usage.with_message(error.to_string().trim_end()))?;
     let (mut name, mut arguments) = (String::new(), &matches);
     while let Some((word, below)) = arguments.subcommand() {
         name = format!("{name} {word}");
@@ -55,7 +55,7 @@ pub(super) fn required_rule(program: clap::Command, command: &[OsString]) -> Res
     let rule = known.and_then(|(_, rules)| rules.iter().find_map(|rule| fill_template(rule, arguments)));
     rule.and_then(|rule| rule.parse().ok()).ok_or_else(|| {
         let known: Vec<_> = RULE_TEMPLATES.iter().map(|(command, _)| *command).collect();
-        CliExitCode::Usage.because(format!(
+        CliExitCode::Usage.with_message(format!(
             "cannot derive the rules that `{}` needs from its arguments. Give a rule instead of the command. \
              Supported commands: {}",
             sanitize(name),

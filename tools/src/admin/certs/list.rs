@@ -7,14 +7,14 @@ use std::{
 
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use sequor_broker::{
-    io::tls::{CertFingerprint, certificate::expiry_time},
+    io::tls::{CertFingerprint, certificate::expiry_unix_secs},
     setup::ClusterDir,
 };
 use sequor_cli_common::{
     exit_codes::CliError,
     terminal::{
         buffered_stdout,
-        humanize::plain_count,
+        humanize::format_plain_count,
         shell_quoting,
         table::{RowStyle, Table},
     },
@@ -51,23 +51,23 @@ pub(super) fn run(args: &ShowCertsArgs) -> Result<(), CliError> {
         let file = format!("{name}.pem");
         let Ok(found) = CertificateDer::pem_file_iter(cluster.path().join(&file)).and_then(Iterator::collect)
         else {
-            table.row(RowStyle::Faint, [file, "not in this directory".to_owned(), String::new()]);
+            table.add_row(RowStyle::Faint, [file, "not in this directory".to_owned(), String::new()]);
             continue;
         };
         let found: Vec<CertificateDer<'static>> = found;
         for certificate in found {
-            let (when, expires_soon) = describe_expiry(expiry_time(&certificate), now_s());
+            let (when, expires_soon) = describe_expiry(expiry_unix_secs(&certificate), now_s());
             if expires_soon && !name.starts_with("ca-") {
                 expiring.push(name.clone());
             }
-            let fingerprint = CertFingerprint::of(&certificate).to_string();
+            let fingerprint = CertFingerprint::from_certificate(&certificate).to_string();
             let style = if expires_soon { RowStyle::Bad } else { RowStyle::Plain };
-            table.row(style, [file.clone(), when, fingerprint[..FINGERPRINT_CHARACTERS].to_owned()]);
+            table.add_row(style, [file.clone(), when, fingerprint[..FINGERPRINT_CHARACTERS].to_owned()]);
         }
     }
-    let mut text = table.text(0..0);
+    let mut text = table.render_text(0..0);
     if !expiring.is_empty() {
-        let (dir, expiring) = (shell_quoting::quote(&args.dir), expiring.join(" "));
+        let (dir, expiring) = (shell_quoting::quote_path(&args.dir), expiring.join(" "));
         text +=
             &format!("\nRenew the certificates that expire soon:\n\n  sequor certs renew {dir} {expiring}\n");
     }
@@ -82,7 +82,7 @@ fn describe_expiry(expires_s: Option<u64>, now_s: u64) -> (String, bool) {
     match expires_s.checked_sub(now_s).map(|left_s| left_s / DAY_S) {
         None => (format!("{day}: expired"), true),
         Some(left) if left >= NEVER_EXPIRES_DAYS => ("never".to_owned(), false),
-        Some(left) => (format!("{day}, in {}", plain_count(left, "day")), left < EXPIRY_WARNING_DAYS),
+        Some(left) => (format!("{day}, in {}", format_plain_count(left, "day")), left < EXPIRY_WARNING_DAYS),
     }
 }
 

@@ -9,7 +9,7 @@ pub(crate) mod validity;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use sequor_broker::setup::{AddressError, ClusterDir, addresses, has_unfinished_cluster};
+use sequor_broker::setup::{AddressError, ClusterDir, broker_addresses, has_unfinished_cluster};
 use sequor_cli_common::{
     exit_codes::CliError,
     terminal::{buffered_stdout, sanitize::sanitize_path, shell_quoting, stderr},
@@ -86,7 +86,7 @@ pub(crate) struct NewClusterArgs {
 impl NewClusterArgs {
     /// Returns the address of each broker.
     pub(crate) fn addresses(&self) -> Result<Vec<Address>, AddressError> {
-        addresses(&self.listen, self.brokers)
+        broker_addresses(&self.listen, self.brokers)
     }
 }
 
@@ -136,7 +136,7 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), CliError> {
             let NewClusterArgs { days, .. } = args.cluster;
             let addresses = args.cluster.addresses().map_err(to_failure)?;
             warn_about_leftovers(&args.dir);
-            buffered_stdout::print(&describe(
+            buffered_stdout::print(&describe_new_cluster(
                 &ClusterDir::create_with_validity(&args.dir, &addresses, validity(days))
                     .map_err(to_failure)?,
             ))
@@ -153,13 +153,13 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), CliError> {
                  into one directory on the client's machine. The client has no access until you grant it rules: \
                  see `sequor access \
                  --help`.\n\n  sequor --context {} status\n",
-                shell_quoting::quote(&context)
+                shell_quoting::quote_path(&context)
             ))
         }
         CertsCommand::Renew(args) => {
             let renewed = ClusterDir::open(&args.dir)
                 .map_err(to_failure)?
-                .renew(&args.name, validity(args.days))
+                .renew_certificates(&args.name, validity(args.days))
                 .map_err(to_failure)?;
             let mut text = format!("renewed in {}: {}\n", sanitize_path(&args.dir), renewed.join(", "));
             text += "Copy each NAME.pem and NAME.key over the old ones on the machine that uses them. Running brokers \
@@ -175,19 +175,22 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), CliError> {
 pub(crate) fn warn_about_leftovers(dir: &Path) {
     if has_unfinished_cluster(dir) {
         let dir = sanitize_path(dir);
-        stderr::line(&format!("removing the unfinished cluster that an interrupted command left in {dir}"));
+        stderr::write_line(&format!(
+            "removing the unfinished cluster that an interrupted command left in {dir}"
+        ));
     }
 }
 
 /// Describes a newly created cluster and the next steps.
-pub(crate) fn describe(created: &ClusterDir) -> String {
+pub(crate) fn describe_new_cluster(created: &ClusterDir) -> String {
     let mut text = format!("cluster {} in {}\n\n", created.cluster(), sanitize_path(created.path()));
     for (id, address) in created.brokers() {
-        text += &format!("  broker {id}  {address}  {}\n", sanitize_path(&created.config(*id)));
+        text += &format!("  broker {id}  {address}  {}\n", sanitize_path(&created.config_path(*id)));
     }
     text += "\nThe private keys of the two CAs, ca-peers.key and ca-clients.key, are needed only to add a client or to \
          renew certificates: store them somewhere safe.\n\n";
-    let is_loopback = |address: &Address| address.ip().is_some_and(|address| address.ip().is_loopback());
+    let is_loopback =
+        |address: &Address| address.as_socket_addr().is_some_and(|address| address.ip().is_loopback());
     text += match created.brokers().iter().all(|(_, address)| is_loopback(address)) {
         true => "Next, run each command in its own terminal:\n\n",
         false => {
@@ -196,9 +199,10 @@ pub(crate) fn describe(created: &ClusterDir) -> String {
         }
     };
     for (id, _) in created.brokers() {
-        text += &format!("  sequor serve --config {}\n", shell_quoting::quote(&created.config(*id)));
+        text +=
+            &format!("  sequor serve --config {}\n", shell_quoting::quote_path(&created.config_path(*id)));
     }
-    let context = shell_quoting::quote(&created.context());
+    let context = shell_quoting::quote_path(&created.context_path());
     for command in ["status", "append --producer import/1 lines.txt", "tail"] {
         text += &format!("  sequor --context {context} {command}\n");
     }

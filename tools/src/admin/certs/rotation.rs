@@ -59,7 +59,7 @@ enum CaName {
 }
 
 impl RotationRoundArg {
-    fn round(self) -> CaRotationPhase {
+    fn to_phase(self) -> CaRotationPhase {
         match self {
             Self::Trust => CaRotationPhase::Trust,
             Self::Renew => CaRotationPhase::Renew,
@@ -75,12 +75,12 @@ pub(super) fn run(args: &RotationArgs) -> Result<(), CliError> {
         Some(CaName::Brokers) => &[CaKind::Peers],
         Some(CaName::Clients) => &[CaKind::Clients],
     };
-    let Some(round) = args.round.map(RotationRoundArg::round) else {
+    let Some(round) = args.round.map(RotationRoundArg::to_phase) else {
         return buffered_stdout::print(&describe_progress(&cluster, &args.dir)?);
     };
     let mut unchanged = Vec::new();
     for kind in kinds {
-        match cluster.rotate(*kind, round, validity(args.days)) {
+        match cluster.rotate_ca(*kind, round, validity(args.days)) {
             // One CA may have completed this round already, if an earlier `rotate-ca` was interrupted.
             Err(error @ SetupError::NoRotation { .. }) => unchanged.push(error),
             rotated => _ = rotated.map_err(to_failure)?,
@@ -92,9 +92,12 @@ pub(super) fn run(args: &RotationArgs) -> Result<(), CliError> {
     let mut text = format!("{}\n\n{}", describe_round(round), copy_instructions(&cluster, kinds, round)?);
     text += "\nRunning brokers and clients reload the files within 15 seconds. A broker then logs: reloaded \
          the certificates.\n";
-    text += &match next(round) {
+    text += &match next_phase(round) {
         Some(next) => {
-            format!("When all of them have the files:\n\n  {}\n", command(&args.dir, next, args.only))
+            format!(
+                "When all of them have the files:\n\n  {}\n",
+                rotation_command_line(&args.dir, next, args.only)
+            )
         }
         None => {
             "The old certificates are then rejected, and connections that use them are closed.\n".to_owned()
@@ -106,8 +109,8 @@ pub(super) fn run(args: &RotationArgs) -> Result<(), CliError> {
 /// Describes the progress of the rotation of each CA, and the next command to run.
 fn describe_progress(cluster: &ClusterDir, dir: &Path) -> Result<String, CliError> {
     let (peers, clients) = (
-        cluster.next_round(CaKind::Peers).map_err(to_failure)?,
-        cluster.next_round(CaKind::Clients).map_err(to_failure)?,
+        cluster.next_rotation_phase(CaKind::Peers).map_err(to_failure)?,
+        cluster.next_rotation_phase(CaKind::Clients).map_err(to_failure)?,
     );
     let parts = match peers == clients {
         true => vec![(peers, "broker and client CAs", None)],
@@ -122,7 +125,7 @@ fn describe_progress(cluster: &ClusterDir, dir: &Path) -> Result<String, CliErro
             CaRotationPhase::Renew => "every machine must now trust both CAs; after that",
             CaRotationPhase::Finish => "every machine must now get its new certificate; after that",
         };
-        text += &format!("{ca}: {status}:\n  {}\n", command(dir, round, only));
+        text += &format!("{ca}: {status}:\n  {}\n", rotation_command_line(dir, round, only));
     }
     Ok(text)
 }
@@ -139,7 +142,7 @@ fn describe_round(round: CaRotationPhase) -> &'static str {
     }
 }
 
-fn next(round: CaRotationPhase) -> Option<CaRotationPhase> {
+fn next_phase(round: CaRotationPhase) -> Option<CaRotationPhase> {
     match round {
         CaRotationPhase::Trust => Some(CaRotationPhase::Renew),
         CaRotationPhase::Renew => Some(CaRotationPhase::Finish),
@@ -147,13 +150,13 @@ fn next(round: CaRotationPhase) -> Option<CaRotationPhase> {
     }
 }
 
-fn command(dir: &Path, round: CaRotationPhase, only: Option<CaName>) -> String {
+fn rotation_command_line(dir: &Path, round: CaRotationPhase, only: Option<CaName>) -> String {
     let only = match only {
         None => "",
         Some(CaName::Brokers) => " --only brokers",
         Some(CaName::Clients) => " --only clients",
     };
-    format!("sequor certs rotate-ca {} {}{only}", shell_quoting::quote(dir), round.name())
+    format!("sequor certs rotate-ca {} {}{only}", shell_quoting::quote_path(dir), round.name())
 }
 
 /// Lists which files must be copied to which machines.

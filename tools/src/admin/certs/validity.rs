@@ -9,5 +9,5 @@ pub(super) const DEFAULT_CLIENT_DAYS: u32 = 365;
 
 /// Returns the validity of new certificates for the value of `--days`.
 pub(crate) fn validity(days: Option<u32>) -> CertificateValidity {
-    CertificateValidity { brokers: days, clients: Some(days.unwrap_or(DEFAULT_CLIENT_DAYS)) }
+    CertificateValidity { broker_days: days, client_days: Some(days.unwrap_or(DEFAULT_CLIENT_DAYS)) }
 }

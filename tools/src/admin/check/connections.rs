@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use sequor_cli_common::{cluster_status::BrokerStatusRow, terminal::humanize::plain_count};
+use sequor_cli_common::{cluster_status::BrokerStatusRow, terminal::humanize::format_plain_count};
 use sequor_client::protocol::{BrokerHealth, ConnectionRejectReason, ConnectionStats, RejectedClientStats};
 
 use super::finding::{Finding, Severity, usage_severity};
@@ -12,12 +12,13 @@ pub(super) const ADVICE_CONNECTION_LIMIT: &str = "raise `connections_max` in the
     client that opens so many connections";
 
 /// Reports a broker that is close to its connection limit, and the clients that it has rejected.
-pub(super) fn check_clients(id: u64, connections: &ConnectionStats) -> Vec<Finding> {
+pub(super) fn check_client_connections(id: u64, connections: &ConnectionStats) -> Vec<Finding> {
     // Do not count the connection of this command.
     let (count, limit) = (connections.clients.saturating_sub(1), connections.clients_max);
     // A broker that has just started reports a limit of 0.
     let used = usage_severity(count, limit).filter(|_| limit > 0).map(|level| {
-        let message = format!("broker {id} has {}; the limit is {limit}", plain_count(count, "client"));
+        let message =
+            format!("broker {id} has {}; the limit is {limit}", format_plain_count(count, "client"));
         Finding::new(level, message, ADVICE_CONNECTION_LIMIT)
     });
     let rejected =
@@ -33,7 +34,7 @@ pub(super) fn check_clients(id: u64, connections: &ConnectionStats) -> Vec<Findi
                     ("because of their certificates", "see docs/access.md")
                 }
             };
-            let times = plain_count(*times, "time");
+            let times = format_plain_count(*times, "time");
             let message = format!("broker {id} has rejected clients {reason}: {times}, most recently {last}");
             Finding::new(Severity::Warning, message, advice)
         });
@@ -41,7 +42,7 @@ pub(super) fn check_clients(id: u64, connections: &ConnectionStats) -> Vec<Findi
 }
 
 /// Returns a finding for each member that other brokers reject, by broker id.
-pub(super) fn check_peers(
+pub(super) fn check_rejected_peers(
     rows: &[BrokerStatusRow],
     healths: &BTreeMap<u64, BrokerHealth>,
 ) -> BTreeMap<u64, Finding> {

@@ -22,7 +22,10 @@ pub(super) async fn check_health(client: &Client) -> Result<Vec<Finding>, CliErr
 }
 
 /// Reports the first value of each known type that cannot be decoded.
-pub(super) async fn check_values(client: &Client, reads_all: bool) -> Result<Vec<Finding>, CliError> {
+pub(super) async fn check_values_decodable(
+    client: &Client,
+    reads_all: bool,
+) -> Result<Vec<Finding>, CliError> {
     let types = [
         stored::STORED_TYPES,
         sequor_jobs::STORED_TYPES,

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use sequor_cli_common::{
     exit_codes::CliError,
-    terminal::{humanize::plain_count, sanitize::sanitize, shell_quoting},
+    terminal::{humanize::format_plain_count, sanitize::sanitize, shell_quoting},
 };
 use sequor_client::Client;
 
@@ -15,7 +15,7 @@ use crate::consumer::{GroupStatus, all_lags, format_ms, group_statuses};
 const STALL_THRESHOLD: Duration = Duration::from_mins(5);
 
 /// Checks all consumer groups. `wait` is how long records may stay unprocessed in a group that has no members.
-pub(super) async fn check(client: &Client, wait: Duration) -> Result<Vec<Finding>, CliError> {
+pub(super) async fn check_groups(client: &Client, wait: Duration) -> Result<Vec<Finding>, CliError> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for status in group_statuses(client, all_lags(client).await?).await? {
         groups.entry(status.lag.group.base_name().to_owned()).or_default().push(status);
@@ -25,7 +25,7 @@ pub(super) async fn check(client: &Client, wait: Duration) -> Result<Vec<Finding
 
 /// Checks one group, given the status of each of its partitions.
 fn check_group(group_name: &str, all: &[GroupStatus], wait: Duration) -> Vec<Finding> {
-    let (name, quoted) = (sanitize(group_name), shell_quoting::quote(group_name.as_ref()));
+    let (name, quoted) = (sanitize(group_name), shell_quoting::quote_path(group_name.as_ref()));
     let mut findings = Vec::new();
     let mut report = |level, message: String, advice: String| {
         findings.push(Finding::new(level, format!("the consumer group {name} {message}"), advice));
@@ -33,9 +33,9 @@ fn check_group(group_name: &str, all: &[GroupStatus], wait: Duration) -> Vec<Fin
     let records = |count: fn(&GroupStatus) -> u64, is_counted: fn(&GroupStatus) -> bool| {
         let bound = if all.iter().all(|it| count(it) == 0 || is_counted(it)) { "" } else { "up to " };
         let sum = all.iter().map(count).sum();
-        (sum > 0).then(|| format!("{bound}{}", plain_count(sum, "record")))
+        (sum > 0).then(|| format!("{bound}{}", format_plain_count(sum, "record")))
     };
-    let missed = records(|it| it.missed, |it| it.is_missed_exact);
+    let missed = records(|it| it.missed_records, |it| it.is_missed_count_exact);
     if let Some(missed) = &missed {
         let topic = all[0].lag.group.filter.topic.as_deref();
         let source =
@@ -57,7 +57,9 @@ fn check_group(group_name: &str, all: &[GroupStatus], wait: Duration) -> Vec<Fin
     if let Some(group) = lags().map(|lag| &lag.group).find(|it| it.last_error.is_some() || it.failures > 0) {
         let cause = match &group.last_error {
             Some(fault) => sanitize(fault),
-            None => format!("its next record has failed {}", plain_count(group.failures.into(), "time")),
+            None => {
+                format!("its next record has failed {}", format_plain_count(group.failures.into(), "time"))
+            }
         };
         let advice = match has_members {
             true => "check the output of its command. Its member retries automatically".to_owned(),

@@ -7,7 +7,7 @@ use sequor_cli_common::{
         run_outcome::RunOutcomeJson,
     },
     terminal::{
-        humanize::{format_timestamp, plain_count},
+        humanize::{format_plain_count, format_timestamp},
         shell_quoting,
     },
 };
@@ -24,7 +24,7 @@ use crate::job::describe_run;
 const TASKS_LISTED_MAX: usize = 5;
 
 /// Checks all jobs and schedules of the cluster.
-pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, CliError> {
+pub(super) async fn check_jobs_and_schedules(client: &Client) -> Result<Vec<Finding>, CliError> {
     let run_findings = runs(client, None).await.map(|runs| runs.iter().filter_map(check_run).collect());
     let task_findings = unknown_tasks(client, "").await.map(|tasks| check_tasks(&tasks));
     let mut findings = Vec::new();
@@ -47,13 +47,16 @@ pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, CliError> {
         .statuses
         .items
         .iter()
-        .flat_map(|status| check_schedule(status, &waiting.of_schedule(&status.name)));
+        .flat_map(|status| check_schedule(status, &waiting.runs_of_schedule(&status.name)));
     findings.extend(check_workers(&health, waiting.has_worker).into_iter().chain(schedule_findings));
     Ok(findings)
 }
 
 fn check_undecodable(error: &DecodeError) -> Finding {
-    warn(format!("some jobs were not checked: {error}"), "run `sequor check` again when the key is repaired")
+    warning_finding(
+        format!("some jobs were not checked: {error}"),
+        "run `sequor check` again when the key is repaired",
+    )
 }
 
 /// Reports the tasks whose outcome is unknown.
@@ -65,11 +68,11 @@ fn check_tasks(unknown: &[TaskSummary]) -> Vec<Finding> {
             "find out whether it took effect. If it did, run `{resolve} done`. If it did not, and none of its \
              requests can still arrive, run `{resolve} again`"
         );
-        warn(format!("the outcome of the task {name} on {worker} is unknown"), advice)
+        warning_finding(format!("the outcome of the task {name} on {worker} is unknown"), advice)
     };
     let more = (!rest.is_empty()).then(|| {
-        let count = plain_count(rest.len() as u64, "more task");
-        warn(format!("the outcome of {count} is unknown"), "see `sequor once --list`")
+        let count = format_plain_count(rest.len() as u64, "more task");
+        warning_finding(format!("the outcome of {count} is unknown"), "see `sequor once --list`")
     });
     listed.iter().map(one).chain(more).collect()
 }
@@ -80,23 +83,24 @@ fn check_run(run: &JobRunSummary) -> Option<Finding> {
     let advice = format!(
         "see `sequor run why {job} {id}`; run it again, or abandon it with `sequor run cancel {job} {id}`"
     );
-    run.is_stalled().then(|| warn(format!("the run {id} of {job} is {}", describe_run(run)), advice))
+    run.is_stalled()
+        .then(|| warning_finding(format!("the run {id} of {job} is {}", describe_run(run)), advice))
 }
 
-fn warn(message: String, advice: impl Into<String>) -> Finding {
+fn warning_finding(message: String, advice: impl Into<String>) -> Finding {
     Finding::new(Severity::Warning, message, advice)
 }
 
 /// Reports schedules that have no worker, or that a restore has paused.
 fn check_workers(health: &ScheduleHealth, has_worker: bool) -> Vec<Finding> {
-    let schedules = |count| (count > 0).then(|| plain_count(count, "schedule"));
+    let schedules = |count| (count > 0).then(|| format_plain_count(count, "schedule"));
     let without_worker = schedules(health.active).filter(|_| !has_worker).map(|schedules| {
         let advice = "start `sequor cron run` on each machine that may run their commands";
-        warn(format!("no worker is running for {schedules}"), advice)
+        warning_finding(format!("no worker is running for {schedules}"), advice)
     });
     let restored = schedules(health.restored).map(|schedules| {
         let advice = "`sequor cron list` shows them, and `sequor cron resume --restored` resumes them";
-        warn(format!("the restore has paused {schedules}"), advice)
+        warning_finding(format!("the restore has paused {schedules}"), advice)
     });
     without_worker.into_iter().chain(restored).collect()
 }
@@ -105,7 +109,7 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
     let ScheduleStatus { name, schedule, recent, .. } = status;
     let mut findings = Vec::new();
     if let Some(last) = recent.iter().rfind(|past| past.outcome.is_failure()) {
-        let (times, last) = (plain_count(status.failures() as u64, "time"), RunOutcomeJson::new(last));
+        let (times, last) = (format_plain_count(status.failures() as u64, "time"), RunOutcomeJson::new(last));
         let (at, description) = (format_timestamp(last.fire_time_ms), last.describe());
         let message =
             format!("the schedule {name} has failed {times} since its last success; at {at}: {description}");
@@ -113,7 +117,7 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
             "see `sequor cron history {name}`. `sequor cron resolve {name} {at} done` (or `again`) resolves that \
              run, and `sequor cron delete-history {name}` clears this warning"
         );
-        findings.push(warn(message, advice));
+        findings.push(warning_finding(message, advice));
     }
     if schedule.pause.is_some() {
         return findings;
@@ -124,12 +128,12 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
     if let Some(last) = skipped.last()
         && (skipped.len() > 1 || last.outcome != ScheduledRunOutcome::Skipped(SkipReason::Overlapped))
     {
-        let (times, last) = (plain_count(skipped.len() as u64, "run"), RunOutcomeJson::new(last));
+        let (times, last) = (format_plain_count(skipped.len() as u64, "run"), RunOutcomeJson::new(last));
         let message = format!(
             "{times} of the schedule {name} did not start since its last success: {}",
             last.describe()
         );
-        findings.push(warn(message, format!("see `sequor cron history {name}`")));
+        findings.push(warning_finding(message, format!("see `sequor cron history {name}`")));
     }
     if let Some(PendingRunJson { fire_time_ms: due_ms, state }) =
         open.iter().find(|open| open.state.contains("not allowed"))
@@ -137,14 +141,14 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
         let message = format!("the run of {name} scheduled for {} is {state}", format_timestamp(*due_ms));
         let advice = "add it to the `sequor cron run --allow` file of one of those workers, or change it with \
              `sequor cron add --replace`";
-        findings.push(warn(message, advice));
+        findings.push(warning_finding(message, advice));
     }
     if let Some(PendingRunJson { fire_time_ms: due_ms, state }) =
         open.iter().find(|open| open.state.contains("--max-commands"))
     {
         let advice = "`sequor cron list` shows what is running, and `sequor cron cancel` stops a command that hangs. \
              Or start another worker";
-        findings.push(warn(
+        findings.push(warning_finding(
             format!("the run of {name} scheduled for {} is {state}", format_timestamp(*due_ms)),
             advice,
         ));
@@ -152,13 +156,14 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
     // A schedule that queues overlapping runs builds a backlog instead of skipping them.
     let waiting: Vec<_> = open.iter().filter(|open| open.state.starts_with("waiting for")).collect();
     if let [first, _, ..] = &waiting[..] {
-        let (times, since) = (plain_count(waiting.len() as u64, "run"), format_timestamp(first.fire_time_ms));
+        let (times, since) =
+            (format_plain_count(waiting.len() as u64, "run"), format_timestamp(first.fire_time_ms));
         let message = format!("the schedule {name} is behind: {times} are waiting, the oldest since {since}");
         let advice = format!(
             "see `sequor cron list`. If its command hangs, `sequor cron cancel {name}` stops it. If the \
              command starts a daemon, add the schedule with --leave-running"
         );
-        findings.push(warn(message, advice));
+        findings.push(warning_finding(message, advice));
     }
     findings
 }
@@ -178,7 +183,7 @@ mod tests {
         ScheduleStatus { name: "report".to_owned(), schedule, success_ms: None, recent }
     }
 
-    fn ran(code: i32) -> ScheduledRunOutcome {
+    fn exit_outcome(code: i32) -> ScheduledRunOutcome {
         let state = if code == 0 { TaskState::Done } else { TaskState::Unknown("no disk".to_owned()) };
         ScheduledRunOutcome::Started(TaskSummary {
             name: "report".to_owned(),
@@ -198,8 +203,8 @@ mod tests {
 
     #[test]
     fn failure_is_reported_with_its_last_line_even_when_paused() {
-        assert_eq!(messages(&status(&[ran(0)])), [""; 0]);
-        let mut failing = status(&[ran(0), ran(3), ran(3)]);
+        assert_eq!(messages(&status(&[exit_outcome(0)])), [""; 0]);
+        let mut failing = status(&[exit_outcome(0), exit_outcome(3), exit_outcome(3)]);
         let reported = messages(&failing);
         let expected = "the schedule report has failed 2 times since its last success; at 1970-01-01T00:00:00Z: \
                         unknown: no disk";

@@ -20,15 +20,15 @@ use std::{
 };
 
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
-use sequor_broker::io::tls::certificate::{ca_expiry_time, chain_expiry_time};
+use sequor_broker::io::tls::certificate::{ca_expiry_unix_secs, chain_expiry_unix_secs};
 use sequor_cli_common::{
-    cluster_status::{self, BrokerStatusRow, KnownBrokers, with_round_trips},
+    cluster_status::{self, BrokerStatusRow, KnownBrokers, extend_by_round_trips},
     connection,
     exit_codes::{CliError, CliExitCode},
-    global_flags::{GlobalArgs, OutputFormat, duration},
+    global_flags::{GlobalArgs, OutputFormat, parse_duration},
     terminal::{
         buffered_stdout,
-        humanize::{describe_clock_skew, plain_count},
+        humanize::{describe_clock_skew, format_plain_count},
         output_queue,
         sanitize::{sanitize, sanitize_lines},
     },
@@ -74,7 +74,7 @@ pub(crate) struct CheckArgs {
 
     /// Warn if records have waited this long for a consumer group that has no members. For a group with members, the
     /// threshold is at least 5min.
-    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_duration)]
     group_wait: Duration,
 
     /// Decode all values in reserved keys, instead of the first 1,000 of each type. The time grows with their number.
@@ -105,13 +105,13 @@ pub(crate) async fn run(args: CheckArgs, global: &GlobalArgs) -> Result<(), CliE
         Err(other) => return Err(other),
     };
     let printed = buffered_stdout::print_best_effort(&match args.output {
-        OutputFormat::Table => report.text(),
+        OutputFormat::Table => report.render_text(),
         OutputFormat::Json => serde_json::to_string(&report).expect("all map keys are strings") + "\n",
     });
-    let printed = printed.and_then(|()| output_queue::finish_stdout());
+    let printed = printed.and_then(|()| output_queue::flush_stdout_blocking());
     if let Err(failure @ CliError::Message { .. }) = printed {
         // Report the error, but do not use the usual exit code 1, which means "warning" to Nagios.
-        let _reported = failure.report("sequor");
+        let _reported = failure.print_to_stderr("sequor");
         return Err(CliError::Code(UNKNOWN));
     }
     match report.level {
@@ -121,26 +121,26 @@ pub(crate) async fn run(args: CheckArgs, global: &GlobalArgs) -> Result<(), CliE
 }
 
 async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport, CliError> {
-    let mut config = connection::config(global)?;
+    let mut config = connection::load_client_config(global)?;
     let timeout = cluster_status::shorten_timeouts(&mut config);
     let mut findings = check_own_certificates(&config.tls.cert, &config.tls.ca, args.expiry_days);
     let summary = match Client::connect(&config).await {
         Ok(client) => {
             let members = KnownBrokers::discover(&client, timeout).await?;
-            let rows = members.fetch_rows(&client, timeout).await;
+            let rows = members.fetch_status_rows(&client, timeout).await;
             let healths = fetch_health(&client, &members.brokers, timeout).await;
             findings.extend(check_brokers(&rows));
             // A client falls back to TCP on a path that is too small, but the brokers cannot.
-            let has_leader = cluster_status::leader(&rows).is_ok();
+            let has_leader = cluster_status::find_quorum_leader(&rows).is_ok();
             let suspects = rows.iter().filter(|row| !has_leader || row.leader.is_none());
-            findings.extend(path_mtu::check(suspects.map(|row| &row.address)).await);
+            findings.extend(path_mtu::check_path_mtus(suspects.map(|row| &row.address)).await);
             findings.extend(check_health_reports(&rows, &healths, client.wall_clock_ms(), args));
             if let Some(commit_index) = leader_commit_index(&rows)
                 .filter(|commit_index| rows.iter().any(|row| has_not_applied(row, *commit_index)))
             {
                 sleep(APPLY_LAG_MAX).await;
-                let mut later = members.fetch_rows(&client, timeout).await;
-                let rejected = connections::check_peers(&rows, &healths);
+                let mut later = members.fetch_status_rows(&client, timeout).await;
+                let rejected = connections::check_rejected_peers(&rows, &healths);
                 later.retain(|row| !rejected.contains_key(&row.id));
                 findings.extend(check_apply_lag(&later, commit_index));
             }
@@ -170,7 +170,8 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
             let no_response = cluster_status::describe_no_response(config.brokers.len());
             let message = format!("{no_response} ({})", CliError::from(error));
             findings.push(Finding::new(Severity::Critical, message, ADVICE_UNREACHABLE));
-            findings.extend(path_mtu::check(config.brokers.iter().map(|broker| &broker.address)).await);
+            findings
+                .extend(path_mtu::check_path_mtus(config.brokers.iter().map(|broker| &broker.address)).await);
             String::new()
         }
     };
@@ -184,9 +185,9 @@ async fn check_stored_state(
     findings: &mut Vec<Finding>,
 ) -> Result<(), CliError> {
     let results = tokio::join!(
-        extensions::check_values(client, args.all_values),
-        jobs::check(client),
-        groups::check(client, args.group_wait),
+        extensions::check_values_decodable(client, args.all_values),
+        jobs::check_jobs_and_schedules(client),
+        groups::check_groups(client, args.group_wait),
         extensions::check_health(client),
     );
     let results = <[_; 4]>::from(results).map(|result| result.map(|found| findings.extend(found)));
@@ -194,7 +195,7 @@ async fn check_stored_state(
     match results.into_iter().collect() {
         // Replace the brokers' error, which names only the ACL rule that the first request lacks, with one that names
         // the rule for the whole check.
-        Err(CliError::Message { exit: CliExitCode::NotAllowed, .. }) => Err(CliExitCode::NotAllowed.because(
+        Err(CliError::Message { exit: CliExitCode::NotAllowed, .. }) => Err(CliExitCode::NotAllowed.with_message(
             "this client may not read the status of jobs and groups. An administrator can allow it with `sequor \
              access grant NAME 'read state'`",
         )),
@@ -217,7 +218,7 @@ impl CheckReport {
         Self { level, summary, findings }
     }
 
-    fn text(&self) -> String {
+    fn render_text(&self) -> String {
         // Nagios treats everything after a `|` as performance data.
         let plain = |text: &str| sanitize(text).replace('|', "/");
         let mut text = format!("{}: {}\n", self.level.label(), plain(&self.summary));
@@ -234,19 +235,21 @@ pub(crate) async fn fetch_health(
     brokers: &[Member],
     timeout: Duration,
 ) -> BTreeMap<u64, BrokerHealth> {
-    let (mut requests, timeout) = (JoinSet::new(), with_round_trips(client, timeout));
+    let (mut requests, timeout) = (JoinSet::new(), extend_by_round_trips(client, timeout));
     for BrokerId(id) in brokers.iter().map(|broker| broker.id) {
         let client = client.clone();
-        requests.spawn(async move { Some((id, client.status(BrokerId(id), timeout).await.ok()?.health)) });
+        requests.spawn(async move {
+            Some((id, client.cluster().status(BrokerId(id), timeout).await.ok()?.health))
+        });
     }
     requests.join_all().await.into_iter().flatten().collect()
 }
 
 /// Returns the summary for a healthy cluster.
 fn healthy_summary(rows: &[BrokerStatusRow]) -> String {
-    let leader =
-        cluster_status::leader(rows).map_or_else(|_| "no broker".to_owned(), |id| format!("broker {id}"));
-    format!("{leader} is the leader, {}", plain_count(rows.len() as u64, "broker") + " in total")
+    let leader = cluster_status::find_quorum_leader(rows)
+        .map_or_else(|_| "no broker".to_owned(), |id| format!("broker {id}"));
+    format!("{leader} is the leader, {}", format_plain_count(rows.len() as u64, "broker") + " in total")
 }
 
 /// Returns an addition to the summary if this client has needed a relay, which works but is slower.
@@ -263,7 +266,7 @@ fn describe_relays(relays: &BTreeMap<BrokerId, RelayRoute>) -> String {
 fn check_brokers(rows: &[BrokerStatusRow]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let unreachable_leader = cluster_status::unreachable_leader(rows).map(|row| row.id);
-    match cluster_status::leader(rows) {
+    match cluster_status::find_quorum_leader(rows) {
         Ok(_) => {}
         Err(error @ CliError::Message { exit: CliExitCode::Unreachable, .. }) => {
             findings.push(Finding::new(Severity::Critical, error.to_string(), ADVICE_UNREACHABLE));
@@ -313,13 +316,13 @@ fn check_health_reports(
     own_ms: i64,
     args: &CheckArgs,
 ) -> Vec<Finding> {
-    let leader = cluster_status::leader(rows).ok();
-    let rejected = connections::check_peers(rows, healths);
+    let leader = cluster_status::find_quorum_leader(rows).ok();
+    let rejected = connections::check_rejected_peers(rows, healths);
     let mut findings: Vec<_> = rejected.values().cloned().collect();
     findings.extend(leader.and_then(|leader| disk_space::check_write_quorum(rows, healths, leader)));
     for (id, health) in healths {
         findings.extend(disk_space::check_transfer_source(*id, health));
-        findings.extend(connections::check_clients(*id, &health.connections));
+        findings.extend(connections::check_client_connections(*id, &health.connections));
         findings.extend(check_failures(*id, health));
         findings.extend(health.starvation_delay_ms.map(|delay_ms| starvation_finding(*id, delay_ms)));
         let severity_for_broker = if leader == Some(*id) { Severity::Critical } else { Severity::Warning };
@@ -374,7 +377,7 @@ fn check_health_reports(
 /// Reports the operations that panicked in a broker, and a failed checkpoint.
 fn check_failures(id: u64, health: &BrokerHealth) -> impl Iterator<Item = Finding> {
     let panics = health.panics.iter().map(move |OperationPanicCount { operation, count }| {
-        let message = format!("the operation {operation} has caused {} in broker {id}", plain_count(*count, "panic"));
+        let message = format!("the operation {operation} has caused {} in broker {id}", format_plain_count(*count, "panic"));
         let advice = "this is a bug in sequor, and the operation changed nothing. Please report it with the details \
              from the broker's log. Restarting the broker resets the count";
         Finding::new(Severity::Critical, message, advice)
@@ -447,7 +450,7 @@ fn check_readiness(
 }
 
 fn leader_commit_index(rows: &[BrokerStatusRow]) -> Option<u64> {
-    let leader = cluster_status::leader(rows).ok()?;
+    let leader = cluster_status::find_quorum_leader(rows).ok()?;
     rows.iter().find(|row| row.id == leader)?.commit
 }
 
@@ -478,10 +481,10 @@ fn check_own_certificates(chain: &Path, ca: &Path, days: u64) -> Vec<Finding> {
     let files = [
         (
             "the certificate of this client",
-            chain_expiry_time(&read(chain)),
+            chain_expiry_unix_secs(&read(chain)),
             "`sequor certs renew` issues a new one",
         ),
-        ("the broker CA that this client trusts", ca_expiry_time(&read(ca)), "see docs/access.md"),
+        ("the broker CA that this client trusts", ca_expiry_unix_secs(&read(ca)), "see docs/access.md"),
     ];
     let check_file = |(subject, expires_s, advice): (_, Option<u64>, _)| {
         check_expiry(subject, expires_s?, now_s(), days, advice)
@@ -493,7 +496,7 @@ fn check_expiry(subject: &str, expires_s: u64, now_s: u64, days: u64, advice: &s
     match expires_s.checked_sub(now_s) {
         None => Some(Finding::new(Severity::Critical, format!("{subject} has expired"), advice)),
         Some(left_s) if left_s < days * DAY_S => {
-            let left = plain_count(left_s / DAY_S, "day");
+            let left = format_plain_count(left_s / DAY_S, "day");
             Some(Finding::new(Severity::Warning, format!("{subject} expires in {left}"), advice))
         }
         Some(_) => None,
@@ -710,10 +713,10 @@ mod tests {
     fn summary_shows_the_worst_finding_and_escapes_pipes() {
         let warning = Finding::new(Severity::Warning, "a | b", "c");
         let critical = Finding::new(Severity::Critical, "d", "e");
-        let text = CheckReport::new(String::new(), vec![warning, critical]).text();
+        let text = CheckReport::new(String::new(), vec![warning, critical]).render_text();
         assert_eq!(text, "CRITICAL: d; and 1 more\nCRITICAL d: e\nWARNING a / b: c\n");
-        assert_eq!(CheckReport::new("well".to_owned(), Vec::new()).text(), "OK: well\n");
+        assert_eq!(CheckReport::new("well".to_owned(), Vec::new()).render_text(), "OK: well\n");
         let note = Finding::new(Severity::Ok, "f", "g");
-        assert_eq!(CheckReport::new("well".to_owned(), vec![note]).text(), "OK: well\nOK f: g\n");
+        assert_eq!(CheckReport::new("well".to_owned(), vec![note]).render_text(), "OK: well\nOK f: g\n");
     }
 }

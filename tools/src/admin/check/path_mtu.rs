@@ -21,7 +21,7 @@ const IPV4_AND_UDP_HEADER_BYTES: u32 = 28;
 const IPV6_AND_UDP_HEADER_BYTES: u32 = 48;
 
 /// Reports those of the `addresses` whose path is known to be too small for QUIC.
-pub(super) async fn check(addresses: impl IntoIterator<Item = &String>) -> Vec<Finding> {
+pub(super) async fn check_path_mtus(addresses: impl IntoIterator<Item = &String>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for address in addresses {
         if let Ok(Ok(mut resolved)) = timeout(LOOKUP_TIMEOUT, lookup_host(address)).await {

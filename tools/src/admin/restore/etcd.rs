@@ -47,13 +47,13 @@ struct EtcdLease {
 /// The contents of an etcd snapshot.
 #[derive(Debug)]
 pub(super) struct EtcdSnapshot {
-    pub(super) import: ImportedKvData,
+    pub(super) kv_data: ImportedKvData,
     /// Number of etcd users in the snapshot.
-    pub(super) users: usize,
+    pub(super) user_count: usize,
 }
 
 /// Parses a snapshot. The error describes why it is invalid.
-pub(super) fn read(file: &Bytes) -> Result<EtcdSnapshot, &'static str> {
+pub(super) fn parse_snapshot(file: &Bytes) -> Result<EtcdSnapshot, &'static str> {
     let database = file.slice(..file.len().saturating_sub(SHA256_OUTPUT_LEN));
     if read_uint(file, HEADER_BYTES, 4) != Some(MAGIC) {
         return Err("it is not an etcd snapshot");
@@ -65,11 +65,11 @@ pub(super) fn read(file: &Bytes) -> Result<EtcdSnapshot, &'static str> {
         );
     }
     BoltDb::open(database)
-        .and_then(|database| database.snapshot())
+        .and_then(|database| database.to_etcd_snapshot())
         .ok_or("its format is not supported by this version")
 }
 
-/// Reads a little-endian integer of `size` bytes at offset `at`.
+/// Reads a little-endian integer of `read_usize` bytes at offset `at`.
 fn read_uint(bytes: &[u8], at: usize, size: usize) -> Option<u64> {
     Some(
         bytes
@@ -80,17 +80,17 @@ fn read_uint(bytes: &[u8], at: usize, size: usize) -> Option<u64> {
     )
 }
 
-fn size(bytes: &[u8], at: usize, size: usize) -> Option<usize> {
+fn read_usize(bytes: &[u8], at: usize, size: usize) -> Option<usize> {
     read_uint(bytes, at, size)?.try_into().ok()
 }
 
-fn revision(key: &[u8]) -> Option<Revision> {
+fn parse_revision_key(key: &[u8]) -> Option<Revision> {
     Some(Revision(u64::from_be_bytes(*key.first_chunk()?)))
 }
 
 /// Maps an etcd lease id to a session id, as the gateway does. Returns `None` for a negative id, whose lease is not
 /// imported.
-fn session_id(id: u64) -> Option<ProducerId> {
+fn lease_to_session_id(id: u64) -> Option<ProducerId> {
     OpenSessionRequest::CLIENT_CHOSEN_IDS
         .start
         .0
@@ -103,16 +103,16 @@ struct BoltDb {
     file: Bytes,
     page_bytes: usize,
     /// Id of the root page, which lists the buckets.
-    root: usize,
+    root_page_id: usize,
 }
 
 impl BoltDb {
     fn open(file: Bytes) -> Option<Self> {
-        let page_bytes = size(&file, HEADER_BYTES + 8, 4).filter(|bytes| *bytes >= 512)?;
+        let page_bytes = read_usize(&file, HEADER_BYTES + 8, 4).filter(|bytes| *bytes >= 512)?;
         let metas = [HEADER_BYTES, page_bytes + HEADER_BYTES].into_iter();
         let newest = metas.max_by_key(|meta| read_uint(&file, meta + 48, 8))?;
-        let root = size(&file, newest + 16, 8)?;
-        (read_uint(&file, newest + 4, 4)? == FORMAT).then_some(Self { file, page_bytes, root })
+        let root_page_id = read_usize(&file, newest + 16, 8)?;
+        (read_uint(&file, newest + 4, 4)? == FORMAT).then_some(Self { file, page_bytes, root_page_id })
     }
 
     /// Returns the bytes from the start of page `id` to the end of the file.
@@ -120,24 +120,24 @@ impl BoltDb {
         id.checked_mul(self.page_bytes).filter(|at| *at < self.file.len()).map(|at| self.file.slice(at..))
     }
 
-    /// Returns the keys and values of the tree at `root`, in order.
-    fn pairs(&self, root: Bytes) -> Option<Vec<(Bytes, Bytes)>> {
+    /// Returns the keys and values of the tree at `root_page_id`, in order.
+    fn tree_entries(&self, root: Bytes) -> Option<Vec<(Bytes, Bytes)>> {
         let (mut pairs, mut pages) = (Vec::new(), vec![root]);
         // Bound the traversal: a valid tree has no more pages than the file.
         for _ in 0..=self.file.len() / self.page_bytes {
             let Some(page) = pages.pop() else { return Some(pairs) };
-            let elements = (1..=size(&page, 10, 2)?).map(|at| at * HEADER_BYTES);
+            let elements = (1..=read_usize(&page, 10, 2)?).map(|at| at * HEADER_BYTES);
             match read_uint(&page, 8, 2)? {
                 BRANCH_PAGE => {
-                    let below = elements.rev().map(|element| self.page(size(&page, element + 8, 8)?));
+                    let below = elements.rev().map(|element| self.page(read_usize(&page, element + 8, 8)?));
                     pages.extend(below.collect::<Option<Vec<_>>>()?);
                 }
                 LEAF_PAGE => {
                     for element in elements {
-                        let key = element + size(&page, element + 4, 4)?;
-                        let value = key + size(&page, element + 8, 4)?;
-                        let end =
-                            Some(value + size(&page, element + 12, 4)?).filter(|end| *end <= page.len())?;
+                        let key = element + read_usize(&page, element + 4, 4)?;
+                        let value = key + read_usize(&page, element + 8, 4)?;
+                        let end = Some(value + read_usize(&page, element + 12, 4)?)
+                            .filter(|end| *end <= page.len())?;
                         pairs.push((page.slice(key..value), page.slice(value..end)));
                     }
                 }
@@ -147,22 +147,24 @@ impl BoltDb {
         None
     }
 
-    fn bucket(&self, name: &str) -> Option<Vec<(Bytes, Bytes)>> {
-        let (_, bucket) = self.pairs(self.page(self.root)?)?.into_iter().find(|(key, _)| key == name)?;
-        match size(&bucket, 0, 8)? {
-            0 => self.pairs(bucket.slice(HEADER_BYTES.min(bucket.len())..)),
-            root => self.pairs(self.page(root)?),
+    fn bucket_entries(&self, name: &str) -> Option<Vec<(Bytes, Bytes)>> {
+        let (_, bucket) =
+            self.tree_entries(self.page(self.root_page_id)?)?.into_iter().find(|(key, _)| key == name)?;
+        match read_usize(&bucket, 0, 8)? {
+            0 => self.tree_entries(bucket.slice(HEADER_BYTES.min(bucket.len())..)),
+            root => self.tree_entries(self.page(root)?),
         }
     }
 
-    fn snapshot(&self) -> Option<EtcdSnapshot> {
+    fn to_etcd_snapshot(&self) -> Option<EtcdSnapshot> {
         // Start from the compacted revision: if the newest revision was a deletion, a compaction may have removed its
         // tombstone.
-        let compacted = self.bucket("meta")?.into_iter().filter(|(name, _)| name.ends_with(b"CompactRev"));
-        let mut newest = compacted.filter_map(|(_, at)| revision(&at)).max().unwrap_or_default();
+        let compacted =
+            self.bucket_entries("meta")?.into_iter().filter(|(name, _)| name.ends_with(b"CompactRev"));
+        let mut newest = compacted.filter_map(|(_, at)| parse_revision_key(&at)).max().unwrap_or_default();
         let mut keys = BTreeMap::new();
-        for (at, stored) in self.bucket("key")? {
-            newest = newest.max(revision(&at)?);
+        for (at, stored) in self.bucket_entries("key")? {
+            newest = newest.max(parse_revision_key(&at)?);
             let stored = sequor_etcd_messages::KeyValue::decode(stored).ok()?;
             if at.len() > REVISION_BYTES {
                 keys.remove(&stored.key);
@@ -175,16 +177,19 @@ impl BoltDb {
                 modified: Revision(stored.mod_revision.cast_unsigned()),
                 version: stored.version.cast_unsigned(),
                 lease: (stored.lease != 0)
-                    .then(|| session_id(stored.lease.cast_unsigned()).unwrap_or_default().into()),
+                    .then(|| lease_to_session_id(stored.lease.cast_unsigned()).unwrap_or_default().into()),
             };
             keys.insert(stored.key, item);
         }
-        let mut leases = BTreeMap::new();
-        for (_, stored) in self.bucket("lease")? {
+        let mut lease_ttls_ms = BTreeMap::new();
+        for (_, stored) in self.bucket_entries("lease")? {
             let EtcdLease { id, ttl_s } = EtcdLease::decode(stored).ok()?;
-            leases.extend(session_id(id).map(|id| (id, ttl_s.saturating_mul(1000))));
+            lease_ttls_ms.extend(lease_to_session_id(id).map(|id| (id, ttl_s.saturating_mul(1000))));
         }
-        let import = ImportedKvData { revision: newest, keys: keys.into_values().collect(), leases };
-        Some(EtcdSnapshot { import, users: self.bucket("authUsers").map_or(0, |users| users.len()) })
+        let kv_data = ImportedKvData { revision: newest, keys: keys.into_values().collect(), lease_ttls_ms };
+        Some(EtcdSnapshot {
+            kv_data,
+            user_count: self.bucket_entries("authUsers").map_or(0, |users| users.len()),
+        })
     }
 }

@@ -10,7 +10,7 @@ use std::{
 use sequor_broker::setup::{BackupFile, ClusterDir, RestoreSource, RestoreSummary, SurvivingDataDir};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
-    global_flags::number,
+    global_flags::parse_number,
     terminal::{
         buffered_stdout,
         humanize::{describe_records, format_count, format_timestamp},
@@ -20,8 +20,8 @@ use sequor_client::protocol::Offset;
 
 use crate::{
     admin::{
-        backup::progress,
-        certs::{NewClusterArgs, describe, validity::validity, warn_about_leftovers},
+        backup::new_progress_bar,
+        certs::{NewClusterArgs, describe_new_cluster, validity::validity, warn_about_leftovers},
     },
     broker_errors::to_failure,
 };
@@ -67,7 +67,7 @@ pub(crate) struct RestoreArgs {
     dir: PathBuf,
 
     /// Restore only the records before this offset.
-    #[arg(long, value_name = "OFFSET", value_parser = number)]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_number)]
     until: Option<u64>,
 
     /// Import an etcd snapshot instead of a sequor backup.
@@ -80,7 +80,7 @@ pub(crate) struct RestoreArgs {
 
 pub(crate) fn run(args: &RestoreArgs) -> Result<(), CliError> {
     if args.etcd {
-        return from_etcd(args);
+        return restore_from_etcd(args);
     }
     let backup = BackupFile::open(&args.file).map_err(to_failure)?;
     let (cluster, restored) = restore_cluster(
@@ -93,47 +93,53 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), CliError> {
         Some(until) if restored.is_truncated_early => format!(
             "The records from offset {} to {} are also omitted: they were written in the same request as the record \
              at {until}.\n",
-            restored.end,
+            restored.end_offset,
             until - 1
         ),
-        Some(until) if until > restored.end.0 => {
+        Some(until) if until > restored.end_offset.0 => {
             format!("Nothing was omitted: the backup has no record at or after offset {until}.\n")
         }
         _ => String::new(),
     };
-    buffered_stdout::print(&format!("{}{cut}\n{}", describe_contents(&restored), describe(&cluster)))
+    buffered_stdout::print(&format!(
+        "{}{cut}\n{}",
+        describe_contents(&restored),
+        describe_new_cluster(&cluster)
+    ))
 }
 
-fn from_etcd(RestoreArgs { file, dir, cluster_args, .. }: &RestoreArgs) -> Result<(), CliError> {
+fn restore_from_etcd(RestoreArgs { file, dir, cluster_args, .. }: &RestoreArgs) -> Result<(), CliError> {
     let (addresses, error_context) =
         (cluster_args.addresses().map_err(to_failure)?, || format!("cannot import {}", file.display()));
-    let read = etcd::read(&fs::read(file).context(error_context)?.into());
-    let etcd::EtcdSnapshot { import, users } =
-        read.map_err(|reason| CliExitCode::Error.because(reason)).context(error_context)?;
+    let read = etcd::parse_snapshot(&fs::read(file).context(error_context)?.into());
+    let etcd::EtcdSnapshot { kv_data, user_count } =
+        read.map_err(|reason| CliExitCode::Error.with_message(reason)).context(error_context)?;
     warn_about_leftovers(dir);
     let cluster =
-        ClusterDir::import(dir, &addresses, validity(cluster_args.days), &import, progress_callback())
+        ClusterDir::import(dir, &addresses, validity(cluster_args.days), &kv_data, progress_callback())
             .map_err(to_failure)
             .context(error_context)?;
-    let (keys, leases) =
-        (format_count(import.keys.len() as u64, "key"), format_count(import.leases.len() as u64, "lease"));
-    let users = match users {
+    let (keys, leases) = (
+        format_count(kv_data.keys.len() as u64, "key"),
+        format_count(kv_data.lease_ttls_ms.len() as u64, "lease"),
+    );
+    let user_count = match user_count {
         0 => String::new(),
-        users => format!(
+        user_count => format!(
             "Not imported: {} of etcd. docs/etcd.md explains how to recreate them.\n",
-            format_count(users as u64, "user")
+            format_count(user_count as u64, "user")
         ),
     };
     buffered_stdout::print(&format!(
-        "{keys} and {leases}, at revision {}\n{users}\n{}",
-        import.revision,
-        describe(&cluster)
+        "{keys} and {leases}, at revision {}\n{user_count}\n{}",
+        kv_data.revision,
+        describe_new_cluster(&cluster)
     ))
 }
 
 /// Returns a callback that shows how many entries have been written, out of the total.
 fn progress_callback() -> impl FnMut(u64, u64) {
-    let progress = progress("restored");
+    let progress = new_progress_bar("restored");
     move |done, all| {
         progress.set_length(all);
         progress.set_position(done);
@@ -141,7 +147,11 @@ fn progress_callback() -> impl FnMut(u64, u64) {
 }
 
 /// Creates a new cluster from the data directory of one broker.
-pub(crate) fn recover(data: &Path, dir: &Path, cluster_args: &NewClusterArgs) -> Result<(), CliError> {
+pub(crate) fn recover_from_data_dir(
+    data: &Path,
+    dir: &Path,
+    cluster_args: &NewClusterArgs,
+) -> Result<(), CliError> {
     let survivor = SurvivingDataDir::open(data).map_err(to_failure)?;
     let (cluster, restored) =
         restore_cluster(dir, cluster_args, survivor.restore_source().map_err(to_failure)?, None)?;
@@ -150,7 +160,7 @@ pub(crate) fn recover(data: &Path, dir: &Path, cluster_args: &NewClusterArgs) ->
         "{}{lost}Data that only the lost brokers had is missing: the newest records, if this broker was down or \
          lagging when they were written. Verify the result against your applications.\n\n{}",
         describe_contents(&restored),
-        describe(&cluster)
+        describe_new_cluster(&cluster)
     ))
 }
 
@@ -174,12 +184,12 @@ fn restore_cluster(
 }
 
 fn describe_contents(restored: &RestoreSummary) -> String {
-    let RestoreSummary { first, end, last_entry_time_ms: newest_ms, .. } = restored;
+    let RestoreSummary { first_offset, end_offset, last_entry_time_ms: newest_ms, .. } = restored;
     let newest = newest_ms.map_or_else(String::new, |at| {
         format!(
             "; the newest entry was written at {}",
             format_timestamp(i64::try_from(at).unwrap_or(i64::MAX))
         )
     });
-    format!("{}{newest}\n{JOBS_NOTICE}", describe_records(*first, *end))
+    format!("{}{newest}\n{JOBS_NOTICE}", describe_records(*first_offset, *end_offset))
 }

@@ -36,16 +36,16 @@ pub(super) enum LogComparisonResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CommonPrefix {
     /// Highest index that all directories know to be committed.
-    pub(super) committed_in_all: Index,
+    pub(super) committed_in_all_dirs: Index,
     /// Highest index that at least two directories know to be committed.
-    pub(super) committed_in_two: Index,
+    pub(super) committed_in_two_dirs: Index,
 }
 
 /// Summarizes the entry that one log has at an index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct EntrySummary {
     pub(super) term: Term,
-    pub(super) chain: u32,
+    pub(super) chain_checksum: u32,
     pub(super) data_bytes: usize,
 }
 
@@ -53,14 +53,14 @@ pub(super) struct EntrySummary {
 #[derive(Debug)]
 pub(super) struct LogComparator {
     /// The commit index recorded in each data directory.
-    commits: Vec<Index>,
+    commit_indexes: Vec<Index>,
     first_difference: Option<LogComparisonResult>,
 }
 
 impl LogComparator {
     pub(super) fn new(inspections: &[&InspectionReport]) -> Self {
         Self {
-            commits: inspections.iter().map(|inspection| inspection.commit()).collect(),
+            commit_indexes: inspections.iter().map(|inspection| inspection.commit_index()).collect(),
             first_difference: None,
         }
     }
@@ -71,9 +71,9 @@ impl LogComparator {
             return;
         }
         let committed: Vec<_> =
-            entries.iter().filter(|(directory, _)| self.commits[*directory] >= index).collect();
+            entries.iter().filter(|(directory, _)| self.commit_indexes[*directory] >= index).collect();
         let Some(((_, first), others)) = committed.split_first() else { return };
-        if others.iter().all(|(_, other)| content(other) == content(first)) {
+        if others.iter().all(|(_, other)| comparable_fields(other) == comparable_fields(first)) {
             return;
         }
         let entries =
@@ -84,11 +84,11 @@ impl LogComparator {
     /// Returns the result of the comparison.
     pub(super) fn finish(mut self) -> LogComparisonResult {
         self.first_difference.take().unwrap_or_else(|| {
-            self.commits.sort_unstable();
-            let least = *self.commits.first().expect("several logs are compared");
+            self.commit_indexes.sort_unstable();
+            let least = *self.commit_indexes.first().expect("several logs are compared");
             LogComparisonResult::Same(CommonPrefix {
-                committed_in_all: least,
-                committed_in_two: self.commits[self.commits.len() - 2],
+                committed_in_all_dirs: least,
+                committed_in_two_dirs: self.commit_indexes[self.commit_indexes.len() - 2],
             })
         })
     }
@@ -96,19 +96,19 @@ impl LogComparator {
 
 impl EntrySummary {
     fn new(raw: &RawEntry) -> Self {
-        let RawEntry { entry, chain, .. } = raw;
-        Self { term: entry.term, chain: *chain, data_bytes: entry.data.len() }
+        let RawEntry { entry, chained_crc, .. } = raw;
+        Self { term: entry.term, chain_checksum: *chained_crc, data_bytes: entry.data.len() }
     }
 }
 
 /// Returns the parts of an entry that must be identical in all logs.
-fn content(raw: &RawEntry) -> (Term, EntryKind, u32, &[u8]) {
-    let RawEntry { entry, chain, .. } = raw;
-    (entry.term, entry.kind, *chain, &entry.data)
+fn comparable_fields(raw: &RawEntry) -> (Term, EntryKind, u32, &[u8]) {
+    let RawEntry { entry, chained_crc, .. } = raw;
+    (entry.term, entry.kind, *chained_crc, &entry.data)
 }
 
 /// Returns two directories that belong to different clusters or timelines, if there are any.
-pub(super) fn find_unrelated(directories: &[InspectedDir]) -> Option<LogComparisonResult> {
+pub(super) fn find_unrelated_dirs(directories: &[InspectedDir]) -> Option<LogComparisonResult> {
     let known = || {
         let identity = |(at, directory): (usize, &InspectedDir)| {
             directory.inspection.identity().map(|identity| (at, identity.clone()))
@@ -133,36 +133,44 @@ mod tests {
 
     use super::*;
 
-    fn raw(index: Index, term: Term, data: &'static str) -> RawEntry {
+    fn raw_entry(index: Index, term: Term, data: &'static str) -> RawEntry {
         let entry = Entry { index, term, kind: EntryKind::Normal, data: Bytes::from_static(data.as_bytes()) };
-        let chain = sequor_wal::chain(index as u32, &entry);
-        RawEntry { file: "segment".into(), offset: 0, entry, chain, hidden: false }
+        let chained_crc = sequor_wal::entry_chained_crc(index as u32, &entry);
+        RawEntry {
+            file: "segment".into(),
+            file_offset: 0,
+            entry,
+            chained_crc,
+            is_hidden_by_truncation: false,
+        }
     }
 
     fn comparator(commits: &[Index]) -> LogComparator {
-        LogComparator { commits: commits.to_vec(), first_difference: None }
+        LogComparator { commit_indexes: commits.to_vec(), first_difference: None }
     }
 
     #[test]
     fn entries_are_compared_only_where_two_logs_have_committed_them() {
         let mut comparator = comparator(&[9, 3, 7]);
-        let (same, other) = (raw(5, 1, "a"), raw(5, 1, "b"));
+        let (same, other) = (raw_entry(5, 1, "a"), raw_entry(5, 1, "b"));
         comparator.compare(5, &[(0, &same), (1, &other), (2, &same)]);
-        comparator.compare(8, &[(0, &raw(8, 1, "a")), (2, &raw(8, 1, "b"))]);
+        comparator.compare(8, &[(0, &raw_entry(8, 1, "a")), (2, &raw_entry(8, 1, "b"))]);
         assert_eq!(
             comparator.finish(),
-            LogComparisonResult::Same(CommonPrefix { committed_in_all: 3, committed_in_two: 7 })
+            LogComparisonResult::Same(CommonPrefix { committed_in_all_dirs: 3, committed_in_two_dirs: 7 })
         );
     }
 
     #[test]
     fn first_difference_lists_every_log_that_committed_the_entry() {
-        for other in [raw(5, 2, "a"), raw(5, 1, "b"), RawEntry { chain: 0, ..raw(5, 1, "a") }] {
+        for other in
+            [raw_entry(5, 2, "a"), raw_entry(5, 1, "b"), RawEntry { chained_crc: 0, ..raw_entry(5, 1, "a") }]
+        {
             let mut comparator = comparator(&[9, 9, 9]);
-            let same = raw(5, 1, "a");
-            comparator.compare(4, &[(0, &raw(4, 1, "x")), (1, &raw(4, 1, "x"))]);
+            let same = raw_entry(5, 1, "a");
+            comparator.compare(4, &[(0, &raw_entry(4, 1, "x")), (1, &raw_entry(4, 1, "x"))]);
             comparator.compare(5, &[(0, &same), (1, &other), (2, &same)]);
-            comparator.compare(6, &[(0, &raw(6, 1, "x")), (1, &raw(6, 1, "y"))]);
+            comparator.compare(6, &[(0, &raw_entry(6, 1, "x")), (1, &raw_entry(6, 1, "y"))]);
             let LogComparisonResult::Differs { index, entries } = comparator.finish() else {
                 panic!("{other:?}")
             };

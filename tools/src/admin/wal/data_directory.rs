@@ -47,7 +47,7 @@ impl LockedDir {
     /// Fails if the directory does not exist, or if a broker has it open.
     pub(super) fn open(path: &Path) -> Result<Self, CliError> {
         if path.is_file() {
-            return Err(CliExitCode::Error.because(format!(
+            return Err(CliExitCode::Error.with_message(format!(
                 "{} is a file, not a data directory: pass the path that `data` has in the broker's configuration",
                 sanitize_path(path)
             )));
@@ -62,7 +62,9 @@ impl LockedDir {
     pub(super) fn inspect(self) -> Result<InspectedDir, CliError> {
         let Self { path, disk } = self;
         let inspection = inspect(&disk).map_err(|error| {
-            CliExitCode::Error.because(format!("cannot inspect {}", sanitize_path(&path))).caused_by(&error)
+            CliExitCode::Error
+                .with_message(format!("cannot inspect {}", sanitize_path(&path)))
+                .caused_by(&error)
         })?;
         let mut findings = inspection.findings().clone();
         let start = load_checkpoints(&disk, &mut findings);
@@ -73,7 +75,7 @@ impl LockedDir {
 
 impl InspectedDir {
     /// Returns the id of the broker that owns the directory, if its identity file is readable.
-    pub(super) fn broker(&self) -> Option<u64> {
+    pub(super) fn broker_id(&self) -> Option<u64> {
         self.inspection.identity().map(|identity| identity.broker)
     }
 }

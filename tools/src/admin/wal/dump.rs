@@ -16,8 +16,8 @@ use std::path::PathBuf;
 use clap::{ValueEnum, ValueHint};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    global_flags::number,
-    terminal::{buffered_stdout::BufferedStdout, humanize::plain_count, sanitize::sanitize_path},
+    global_flags::parse_number,
+    terminal::{buffered_stdout::BufferedStdout, humanize::format_plain_count, sanitize::sanitize_path},
 };
 use sequor_wal::{RawBlock, RawEntry, RawLogItem};
 
@@ -45,11 +45,11 @@ pub(super) struct DumpArgs {
     directory: PathBuf,
 
     /// First index to print.
-    #[arg(long, value_name = "INDEX", default_value_t = 0, value_parser = number)]
+    #[arg(long, value_name = "INDEX", default_value_t = 0, value_parser = parse_number)]
     from: u64,
 
     /// Stop after this number of entries.
-    #[arg(short = 'n', long, value_name = "COUNT", value_parser = number)]
+    #[arg(short = 'n', long, value_name = "COUNT", value_parser = parse_number)]
     count: Option<u64>,
 
     /// Also print the keys and values of records.
@@ -74,19 +74,19 @@ pub(super) async fn run(args: &DumpArgs) -> Result<(), CliError> {
     let InspectedDir { path, inspection, findings, .. } = &LockedDir::open(&args.directory)?.inspect()?;
     let mut output = BufferedStdout::new();
     let mut left = args.count.unwrap_or(u64::MAX);
-    let mut findings = findings.count();
+    let mut findings = findings.total_count();
     for item in inspection.iter_raw(args.from) {
         if left == 0 {
             break;
         }
         match item {
-            Ok(item) if is_before(&item, args.from) => {}
+            Ok(item) if is_before_index(&item, args.from) => {}
             Ok(item) => {
                 left -= u64::from(matches!(item, RawLogItem::Entry(_)));
                 let line = DumpLine::new(&item, args.values);
                 match args.output {
                     DumpFormat::Json => output.push_json(&line),
-                    DumpFormat::Text => output.buffer().extend_from_slice(line.text().as_bytes()),
+                    DumpFormat::Text => output.buffer().extend_from_slice(line.render_text().as_bytes()),
                 }
                 output.flush_if_full().await?;
             }
@@ -97,19 +97,21 @@ pub(super) async fn run(args: &DumpArgs) -> Result<(), CliError> {
     output.flush().await?;
     match findings {
         0 => Ok(()),
-        findings => Err(CliExitCode::Error.because(format!(
+        findings => Err(CliExitCode::Error.with_message(format!(
             "the dump may be incomplete: the inspection reported {} in {}. Run `sequor wal verify` for details",
-            plain_count(findings, "finding"),
+            format_plain_count(findings, "finding"),
             sanitize_path(path)
         ))),
     }
 }
 
 /// Returns whether the item is entirely before the entry at index `from`.
-fn is_before(item: &RawLogItem, from: u64) -> bool {
+fn is_before_index(item: &RawLogItem, from: u64) -> bool {
     match item {
         RawLogItem::Entry(RawEntry { entry, .. }) => entry.index < from,
-        RawLogItem::Block(RawBlock { previous, entries, .. }) => previous.index + u64::from(*entries) < from,
+        RawLogItem::Block(RawBlock { prev_entry, entry_count, .. }) => {
+            prev_entry.index + u64::from(*entry_count) < from
+        }
         RawLogItem::Fault(_) => false,
     }
 }

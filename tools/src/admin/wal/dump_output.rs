@@ -74,22 +74,22 @@ impl<'a> BlockJson<'a> {
     fn new(block: &'a RawBlock) -> Self {
         Self {
             file: &block.file,
-            offset: block.offset,
-            bytes: block.bytes,
+            offset: block.file_offset,
+            bytes: block.unpadded_bytes,
             reason: match block.kind {
                 BlockKind::Follows => "follows",
                 BlockKind::First => "first",
                 BlockKind::Roll => "roll",
                 BlockKind::Truncation => "cut",
             },
-            entries: block.entries,
-            first_index: block.previous.index + 1,
-            previous_term: block.previous.term,
-            previous_chain: hex(block.previous.chain),
-            durable: block.durable,
-            commit: block.commit,
+            entries: block.entry_count,
+            first_index: block.prev_entry.index + 1,
+            previous_term: block.prev_entry.term,
+            previous_chain: hex(block.prev_entry.chained_crc),
+            durable: block.durable_index,
+            commit: block.commit_index,
             crc: hex(block.crc),
-            hidden: block.hidden,
+            hidden: block.is_hidden_by_truncation,
         }
     }
 }
@@ -97,7 +97,7 @@ impl<'a> BlockJson<'a> {
 impl<'a> EntryJson<'a> {
     /// Converts an entry for printing, and decodes as many of its effects as possible.
     fn new(raw: &'a RawEntry, values: bool) -> Self {
-        let RawEntry { file, offset, entry, chain, hidden } = raw;
+        let RawEntry { file, file_offset, entry, chained_crc, is_hidden_by_truncation } = raw;
         let mut printed = Self {
             index: entry.index,
             term: entry.term,
@@ -107,10 +107,10 @@ impl<'a> EntryJson<'a> {
                 EntryKind::Normal => "normal",
             },
             file,
-            offset: *offset,
+            offset: *file_offset,
             bytes: entry.data.len(),
-            chain: hex(*chain),
-            hidden: *hidden,
+            chain: hex(*chained_crc),
+            hidden: *is_hidden_by_truncation,
             envelope: None,
             effects: Vec::new(),
             error: None,
@@ -123,9 +123,9 @@ impl<'a> EntryJson<'a> {
     }
 
     fn decode(&mut self, data: Bytes, values: bool) -> Result<(), EntryDecodeError> {
-        let effects = EntryEffectIter::open(data)?;
-        let EntryDataHeader { level, log_time_ms, wall_ms } = effects.header;
-        self.envelope = Some(EntryDataHeaderJson { log_time_ms, wall_ms, feature_level: level });
+        let effects = EntryEffectIter::from_entry_data(data)?;
+        let EntryDataHeader { feature_level, log_time_ms, wall_ms } = effects.header;
+        self.envelope = Some(EntryDataHeaderJson { log_time_ms, wall_ms, feature_level });
         for effect in effects {
             self.effects.push(EvaluatedOpDump::new(&effect?, values));
         }
@@ -134,9 +134,9 @@ impl<'a> EntryJson<'a> {
 }
 
 impl<'a> FaultJson<'a> {
-    fn new(RawInvalidBlock { corruption, hidden, .. }: &'a RawInvalidBlock) -> Self {
+    fn new(RawInvalidBlock { corruption, is_hidden_by_truncation, .. }: &'a RawInvalidBlock) -> Self {
         let (file, expected, found) = (&corruption.file, &corruption.expected, &corruption.found);
-        Self { file, offset: corruption.offset, expected, found, hidden: *hidden }
+        Self { file, offset: corruption.offset, expected, found, hidden: *is_hidden_by_truncation }
     }
 }
 
@@ -151,11 +151,11 @@ impl<'a> DumpLine<'a> {
     }
 
     /// Formats the item as one or more lines of text.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn render_text(&self) -> String {
         let mut text = String::new();
         let written = match self {
-            Self::Block(block) => block.write(&mut text),
-            Self::Entry(entry) => entry.write(&mut text),
+            Self::Block(block) => block.write_text(&mut text),
+            Self::Entry(entry) => entry.write_text(&mut text),
             Self::Fault(FaultJson { file, offset, expected, found, hidden }) => {
                 let (expected, found) = (sanitize(expected), sanitize(found));
                 writeln!(
@@ -171,7 +171,7 @@ impl<'a> DumpLine<'a> {
 }
 
 impl BlockJson<'_> {
-    fn write(&self, text: &mut String) -> fmt::Result {
+    fn write_text(&self, text: &mut String) -> fmt::Result {
         let Self { file, offset, bytes, reason, entries, first_index, durable, commit, crc, hidden, .. } =
             self;
         writeln!(
@@ -184,7 +184,7 @@ impl BlockJson<'_> {
 }
 
 impl EntryJson<'_> {
-    fn write(&self, text: &mut String) -> fmt::Result {
+    fn write_text(&self, text: &mut String) -> fmt::Result {
         let Self { index, term, kind, offset, bytes, chain, envelope, effects, error, hidden, .. } = self;
         write!(
             text,

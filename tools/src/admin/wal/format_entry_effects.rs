@@ -2,7 +2,7 @@
 //!
 //! An effect consists of the requested operation and the values that the leader assigned to it. The dump prints each
 //! field under its own name. For client data it prints only lengths and counts, unless `--values` is given: then
-//! [`records`] adds keys and values.
+//! [`decode_records`] adds keys and values.
 
 use sequor_client::protocol::BatchPosition;
 use std::fmt;
@@ -37,7 +37,7 @@ impl EvaluatedOpDump {
             fields.extend(part.iter().map(|(name, value)| (name.clone(), bytes_as_hex(value))));
         }
         let records = match effect {
-            EntryEffect::Append(written) if values => Some(records(written)),
+            EntryEffect::Append(written) if values => Some(decode_records(written)),
             _ => None,
         };
         Self { name, fields, records }
@@ -64,7 +64,7 @@ fn bytes_as_hex(value: &Value) -> Value {
 }
 
 /// Returns the records of a batch, up to the first one that cannot be decoded.
-fn records(
+fn decode_records(
     LoggedOp { op: AppendOp { batch, .. }, assignment: BatchPosition { offset, .. } }: &LoggedOp<AppendOp>,
 ) -> Vec<RecordDump> {
     let first = batch.first_sequence();

@@ -18,7 +18,7 @@ use sequor_wal::{
         mmap::{MmapDisk, OpenDirError},
         read_only::ReadOnlyDisk,
     },
-    inspect, mark_end_lost, read_gap_entries,
+    inspect, mark_log_end_lost, read_gap_entries,
 };
 
 use crate::broker_errors::to_failure;
@@ -74,47 +74,49 @@ fn repair(args: &RepairArgs, output: &mut BufferedStdout) -> Result<(), CliError
     let copies: Result<_, OpenDirError> = args.from.iter().map(ReadOnlyDisk::open).collect();
     let (mut copies, identity) = (RepairSourceDirs(copies.map_err(to_failure)?), BrokerIdentity::load(&disk));
     let identity = identity.map_err(|error| {
-        CliExitCode::Error.because("cannot read the identity of the data directory").caused_by(&error)
+        CliExitCode::Error.with_message("cannot read the identity of the data directory").caused_by(&error)
     })?;
     let states = Checkpoint::list(&disk).unwrap_or_default().into_iter();
     let state = states.filter_map(|index| Checkpoint::load(&disk, index).ok()?).next();
-    let table = state.as_ref().and_then(SegmentTable::read);
-    let start = state.map_or(EntryId::start(&identity.cluster), |state| state.position());
+    let table = state.as_ref().and_then(SegmentTable::from_checkpoint);
+    let start = state.map_or(EntryId::before_first_entry(&identity.cluster), |state| state.last_entry());
     let mut repaired: Vec<CorruptionDetails> = Vec::new();
     loop {
         let inspection = inspect(&disk).map_err(|error| {
-            CliExitCode::Error.because("cannot inspect the data directory").caused_by(&error)
+            CliExitCode::Error.with_message("cannot inspect the data directory").caused_by(&error)
         })?;
         let Some(corruption) = inspection.corrupt_segments().next().cloned() else {
-            if inspection.lost_end().is_some() {
-                output
-                    .line("the end of the log is lost: the broker fetches it from its peers when it starts");
+            if inspection.lost_log_end().is_some() {
+                output.push_line(
+                    "the end of the log is lost: the broker fetches it from its peers when it starts",
+                );
             }
             break;
         };
         if repaired.contains(&corruption) {
-            return Err(
-                CliExitCode::Error.because(format!("{corruption}; rewriting the segment did not fix it"))
-            );
+            return Err(CliExitCode::Error
+                .with_message(format!("{corruption}; rewriting the segment did not fix it")));
         }
         let before =
-            table.as_ref().and_then(|table| table.position_before(&corruption.file)).unwrap_or(start);
-        let fetched = RepairPlan::plan(&disk, &identity, before, &corruption.file).and_then(|plan| {
+            table.as_ref().and_then(|table| table.entry_before_segment(&corruption.file)).unwrap_or(start);
+        let fetched = RepairPlan::for_segment(&disk, &identity, before, &corruption.file).and_then(|plan| {
             if !plan.is_end_known() {
-                mark_end_lost(&disk)?;
+                mark_log_end_lost(&disk)?;
             }
-            plan.write(&disk, &mut copies)
+            plan.execute(&disk, &mut copies)
         });
         match fetched {
             Ok(entries) => {
-                output.line(&format!("{}: {entries} entries restored from a copy", corruption.file));
+                output.push_line(&format!("{}: {entries} entries restored from a copy", corruption.file));
             }
-            Err(error) => return Err(CliExitCode::Error.because(corruption.to_string()).caused_by(&error)),
+            Err(error) => {
+                return Err(CliExitCode::Error.with_message(corruption.to_string()).caused_by(&error));
+            }
         }
         repaired.push(corruption);
     }
     if repaired.is_empty() {
-        output.line("no segment of the log is corrupt");
+        output.push_line("no segment of the log is corrupt");
     }
     Ok(())
 }

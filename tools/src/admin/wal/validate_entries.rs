@@ -42,11 +42,11 @@ pub(super) struct LogStats {
     pub(super) first_index: Option<Index>,
     pub(super) last_index: Option<Index>,
     /// Term of the last entry.
-    pub(super) term: Option<Term>,
+    pub(super) last_term: Option<Term>,
     /// Highest commit index recorded in a block.
-    pub(super) commit: Index,
+    pub(super) commit_index: Index,
     /// The last block, if it has entries. It may not have been fsynced, because only a later block can prove that.
-    pub(super) unproven_block: Option<RawBlock>,
+    pub(super) maybe_unsynced_block: Option<RawBlock>,
 }
 
 /// Iterates over the entries of a log, validating each one.
@@ -75,7 +75,7 @@ impl<'a> EntryChecker<'a> {
         findings: &'a mut CorruptionFindings,
     ) -> Self {
         let (counts, walk) = (LogStats::default(), inspection.iter_raw(0));
-        let state = start.map(|start| (start.state().clone(), start.index()));
+        let state = start.map(|start| (start.state().clone(), start.last_index()));
         Self { items: walk, stats: counts, findings, log_time_ms: 0, end_offset: Some(0), state }
     }
 
@@ -86,7 +86,9 @@ impl<'a> EntryChecker<'a> {
             match self.items.next()? {
                 Ok(RawLogItem::Block(block)) => self.visit_block(block),
                 Ok(RawLogItem::Fault(_)) => {}
-                Ok(RawLogItem::Entry(entry)) if entry.hidden => self.stats.hidden_entries += 1,
+                Ok(RawLogItem::Entry(entry)) if entry.is_hidden_by_truncation => {
+                    self.stats.hidden_entries += 1;
+                }
                 Ok(RawLogItem::Entry(entry)) => {
                     self.visit_entry(&entry);
                     return Some(entry);
@@ -97,13 +99,13 @@ impl<'a> EntryChecker<'a> {
     }
 
     fn visit_block(&mut self, block: RawBlock) {
-        if block.hidden {
+        if block.is_hidden_by_truncation {
             self.stats.hidden_blocks += 1;
             return;
         }
         self.stats.blocks += 1;
-        self.stats.commit = self.stats.commit.max(block.commit);
-        self.stats.unproven_block = Some(block).filter(|block| block.entries > 0);
+        self.stats.commit_index = self.stats.commit_index.max(block.commit_index);
+        self.stats.maybe_unsynced_block = Some(block).filter(|block| block.entry_count > 0);
     }
 
     fn visit_entry(&mut self, raw: &RawEntry) {
@@ -114,14 +116,14 @@ impl<'a> EntryChecker<'a> {
         self.stats.entries += 1;
         self.stats.first_index.get_or_insert(entry.index);
         self.stats.last_index = Some(entry.index);
-        self.stats.term = Some(entry.term);
+        self.stats.last_term = Some(entry.term);
         // The no-op entry of a new leader has no data to validate.
         let problems = if entry.data.is_empty() { Vec::new() } else { self.validate_entry(entry) };
         if !problems.is_empty() {
             self.state.take_if(|(_, applied)| *applied < entry.index);
         }
         for (at, expected, found) in problems.into_iter().chain(self.apply(entry)) {
-            let offset = raw.offset + (ENTRY_HEADER_BYTES + at) as u64;
+            let offset = raw.file_offset + (ENTRY_HEADER_BYTES + at) as u64;
             self.findings.push(CorruptionDetails { file: raw.file.to_string(), offset, expected, found });
         }
     }
@@ -131,7 +133,7 @@ impl<'a> EntryChecker<'a> {
     fn apply(&mut self, entry: &Entry) -> Option<EntryProblem> {
         let (mut state, _) = self.state.take_if(|(_, applied)| *applied + 1 == entry.index)?;
         let applied = catch_panic::catch(|| {
-            let Ok(effects) = EntryEffectIter::open(entry.data.clone()) else { return Ok(()) };
+            let Ok(effects) = EntryEffectIter::from_entry_data(entry.data.clone()) else { return Ok(()) };
             if !state.begin_entry(entry.index, effects.header.log_time_ms, effects.header.wall_ms) {
                 return Err("a log time before that of the checkpoint".to_owned());
             }
@@ -162,7 +164,7 @@ impl<'a> EntryChecker<'a> {
                 describe_error(error),
             )
         };
-        let effects = match EntryEffectIter::open(entry.data.clone()) {
+        let effects = match EntryEffectIter::from_entry_data(entry.data.clone()) {
             Ok(effects) => effects,
             Err(error) => {
                 self.end_offset = None;
@@ -182,7 +184,7 @@ impl<'a> EntryChecker<'a> {
                     if let EntryEffect::Append(written) = &effect {
                         problems.extend(self.validate_batch(at, written));
                     }
-                    at += effect.bytes();
+                    at += effect.encoded_bytes();
                 }
                 Err(error) => {
                     problems.push(unreadable(at, &error));
@@ -201,8 +203,8 @@ impl<'a> EntryChecker<'a> {
         >,
     ) -> Vec<EntryProblem> {
         self.stats.batches += 1;
-        self.stats.records += u64::from(batch.count());
-        let end = self.end_offset.replace(base.0.saturating_add(batch.count().into()));
+        self.stats.records += u64::from(batch.record_count());
+        let end = self.end_offset.replace(base.0.saturating_add(batch.record_count().into()));
         let misplaced = end.filter(|end| *end != base.0);
         let misplaced =
             misplaced.map(|end| (format!("a batch at offset {end}"), format!("one at offset {base}")));

@@ -10,12 +10,12 @@ use clap::ValueHint;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     global_flags::OutputFormat,
-    terminal::{buffered_stdout, humanize::plain_count, sanitize::sanitize_path},
+    terminal::{buffered_stdout, humanize::format_plain_count, sanitize::sanitize_path},
 };
 use sequor_wal::RawEntry;
 
 use super::{
-    compare_logs::{LogComparator, LogComparisonResult, find_unrelated},
+    compare_logs::{LogComparator, LogComparisonResult, find_unrelated_dirs},
     data_directory::{InspectedDir, LockedDir},
     validate_entries::EntryChecker,
     verify_report::{self, DirVerification},
@@ -61,8 +61,8 @@ pub(super) fn run(args: &VerifyArgs) -> Result<(), CliError> {
     let directories: Vec<_> = locked.into_iter().map(LockedDir::inspect).collect::<Result<_, _>>()?;
     let (verified, comparison) = verify(directories);
     buffered_stdout::print_best_effort(&match args.output {
-        OutputFormat::Table => verify_report::text(&verified, comparison.as_ref()),
-        OutputFormat::Json => verify_report::json(&verified, comparison.as_ref()),
+        OutputFormat::Table => verify_report::render_text(&verified, comparison.as_ref()),
+        OutputFormat::Json => verify_report::render_json(&verified, comparison.as_ref()),
     })?;
     to_exit_result(&verified, comparison.as_ref())
 }
@@ -78,7 +78,7 @@ fn verify(directories: Vec<InspectedDir>) -> (Vec<DirVerification>, Option<LogCo
             EntryChecker::new(&directory.inspection, directory.startup_state.as_ref(), findings)
         })
         .collect();
-    let comparator = (directories.len() > 1).then(|| match find_unrelated(&directories) {
+    let comparator = (directories.len() > 1).then(|| match find_unrelated_dirs(&directories) {
         Some(unrelated) => Err(unrelated),
         None => Ok(LogComparator::new(&inspections)),
     });
@@ -128,14 +128,14 @@ fn to_exit_result(
     let path = |at: usize| verified[at].directory.path.clone();
     match comparison {
         Some(LogComparisonResult::Unrelated { directories: (first, other), what }) => {
-            return Err(CliExitCode::Error.because(format!(
+            return Err(CliExitCode::Error.with_message(format!(
                 "{} and {} differ in their {what}: their logs cannot be compared",
                 sanitize_path(&path(*first)),
                 sanitize_path(&path(*other))
             )));
         }
         Some(LogComparisonResult::Differs { index, .. }) => {
-            return Err(CliExitCode::Error.because(format!(
+            return Err(CliExitCode::Error.with_message(format!(
                 "the logs differ at index {index}, which was committed: do not modify any data directory, and do not \
                  start a broker on the directory whose log differs from the others"
             )));
@@ -145,8 +145,9 @@ fn to_exit_result(
     match verified.iter().find(|verified| !verified.findings.is_empty()) {
         None => Ok(()),
         Some(DirVerification { directory, findings, .. }) => {
-            let (path, findings) = (sanitize_path(&directory.path), plain_count(findings.count(), "finding"));
-            Err(CliExitCode::Error.because(format!(
+            let (path, findings) =
+                (sanitize_path(&directory.path), format_plain_count(findings.total_count(), "finding"));
+            Err(CliExitCode::Error.with_message(format!(
                 "verification failed with {findings} in {path}: start its broker while the others are running. The \
                  broker repairs the directory, or logs why it cannot"
             )))

@@ -24,13 +24,13 @@ pub(super) struct DirVerification {
 }
 
 /// Renders the text output: a table, the findings, and the result of the comparison.
-pub(super) fn text(verified: &[DirVerification], comparison: Option<&LogComparisonResult>) -> String {
-    let mut text = table(verified);
+pub(super) fn render_text(verified: &[DirVerification], comparison: Option<&LogComparisonResult>) -> String {
+    let mut text = render_table(verified);
     for DirVerification { directory, findings, .. } in verified {
-        for corruption in findings.listed() {
+        for corruption in findings.first_findings() {
             text += &describe_finding(directory, corruption);
         }
-        let more = findings.count() - findings.listed().len() as u64;
+        let more = findings.total_count() - findings.first_findings().len() as u64;
         if more > 0 {
             text += &format!("\n{}: and {more} more\n", sanitize_path(&directory.path));
         }
@@ -40,7 +40,10 @@ pub(super) fn text(verified: &[DirVerification], comparison: Option<&LogComparis
     }
     match comparison {
         None | Some(LogComparisonResult::Unrelated { .. }) => {}
-        Some(LogComparisonResult::Same(CommonPrefix { committed_in_all: all, committed_in_two: two })) => {
+        Some(LogComparisonResult::Same(CommonPrefix {
+            committed_in_all_dirs: all,
+            committed_in_two_dirs: two,
+        })) => {
             text += &format!(
                 "the committed entries are identical: up to index {all} in all logs, and up to {two} in at least \
                  two\n"
@@ -48,10 +51,11 @@ pub(super) fn text(verified: &[DirVerification], comparison: Option<&LogComparis
         }
         Some(LogComparisonResult::Differs { index, entries: held }) => {
             text += &format!("\nthe logs differ at index {index}, which was committed:\n");
-            for (at, EntrySummary { term, chain, data_bytes }) in held {
+            for (at, EntrySummary { term, chain_checksum, data_bytes }) in held {
                 let path = sanitize_path(&verified[*at].directory.path);
-                text +=
-                    &format!("  {path} has term {term}, chain {chain:#010x}, {data_bytes} bytes of data\n");
+                text += &format!(
+                    "  {path} has term {term}, chain {chain_checksum:#010x}, {data_bytes} bytes of data\n"
+                );
             }
         }
     }
@@ -66,7 +70,7 @@ fn describe_finding(
     format!("\n{path} at byte {offset}\n  expected {}\n  found    {}\n", sanitize(expected), sanitize(found))
 }
 
-fn table(verified: &[DirVerification]) -> String {
+fn render_table(verified: &[DirVerification]) -> String {
     let mut table = Table::new([
         "directory",
         "unproven tail",
@@ -88,31 +92,31 @@ fn table(verified: &[DirVerification]) -> String {
         let cells = [
             sanitize_path(&directory.path),
             describe_unproven_tail(directory, counts),
-            number(directory.broker()),
-            inspection.segments().to_string(),
-            inspection.spares().to_string(),
+            number(directory.broker_id()),
+            inspection.used_segment_count().to_string(),
+            inspection.spare_segment_count().to_string(),
             counts.blocks.to_string(),
             counts.entries.to_string(),
             counts.batches.to_string(),
             counts.records.to_string(),
             number(counts.first_index),
             number(counts.last_index),
-            number(counts.term),
-            counts.commit.to_string(),
+            number(counts.last_term),
+            counts.commit_index.to_string(),
         ];
         let style = if findings.is_empty() { RowStyle::Plain } else { RowStyle::Bad };
-        table.row(style, cells);
+        table.add_row(style, cells);
     }
-    table.text(2..)
+    table.render_text(2..)
 }
 
 /// Describes the end of the log that is not proven to have been fsynced.
 fn describe_unproven_tail(directory: &InspectedDir, counts: &LogStats) -> String {
-    let unproven = counts.unproven_block.as_ref().map(|block| {
-        let first = block.previous.index + 1;
-        match block.entries {
+    let unproven = counts.maybe_unsynced_block.as_ref().map(|block| {
+        let first = block.prev_entry.index + 1;
+        match block.entry_count {
             1 => format!("entry {first}"),
-            entries => format!("entries {first} to {}", block.previous.index + u64::from(entries)),
+            entries => format!("entries {first} to {}", block.prev_entry.index + u64::from(entries)),
         }
     });
     let torn = directory.inspection.torn_write().map(|_| "a torn write".to_owned());
@@ -123,7 +127,7 @@ fn describe_unproven_tail(directory: &InspectedDir, counts: &LogStats) -> String
 }
 
 /// Renders the JSON output: a single object.
-pub(super) fn json(verified: &[DirVerification], comparison: Option<&LogComparisonResult>) -> String {
+pub(super) fn render_json(verified: &[DirVerification], comparison: Option<&LogComparisonResult>) -> String {
     let printed = VerifyJson::new(verified, comparison);
     serde_json::to_string(&printed).expect("all map keys are strings") + "\n"
 }
@@ -215,32 +219,32 @@ impl<'a> DirectoryJson<'a> {
         let inspection = &directory.inspection;
         Self {
             directory: directory.path.to_string_lossy(),
-            broker: directory.broker(),
-            segments: inspection.segments(),
-            preallocated_segments: inspection.spares(),
+            broker: directory.broker_id(),
+            segments: inspection.used_segment_count(),
+            preallocated_segments: inspection.spare_segment_count(),
             blocks: counts.blocks,
             entries: counts.entries,
             batches: counts.batches,
             records: counts.records,
             first_index: counts.first_index,
             last_index: counts.last_index,
-            term: counts.term,
-            commit: counts.commit,
+            term: counts.last_term,
+            commit: counts.commit_index,
             hidden_blocks: counts.hidden_blocks,
             hidden_entries: counts.hidden_entries,
             vote: inspection.vote().map(|vote| VoteJson {
                 term: vote.term,
                 voted_for: Some(vote.voted_for).filter(|broker| *broker != 0),
             }),
-            unproven: counts.unproven_block.as_ref().map(|block| UnprovenBlockJson {
+            unproven: counts.maybe_unsynced_block.as_ref().map(|block| UnprovenBlockJson {
                 file: &block.file,
-                offset: block.offset,
-                first_index: block.previous.index + 1,
-                last_index: block.previous.index + u64::from(block.entries),
+                offset: block.file_offset,
+                first_index: block.prev_entry.index + 1,
+                last_index: block.prev_entry.index + u64::from(block.entry_count),
             }),
             torn: inspection.torn_write().map(CorruptionJson::new),
-            corruptions: findings.listed().iter().map(CorruptionJson::new).collect(),
-            corruption_count: findings.count(),
+            corruptions: findings.first_findings().iter().map(CorruptionJson::new).collect(),
+            corruption_count: findings.total_count(),
         }
     }
 }
@@ -254,15 +258,16 @@ impl<'a> CorruptionJson<'a> {
 impl<'a> ComparisonJson<'a> {
     fn new(comparison: &'a LogComparisonResult, verified: &'a [DirVerification]) -> Self {
         match comparison {
-            LogComparisonResult::Same(CommonPrefix { committed_in_all: all, committed_in_two: two }) => {
-                Self::Same { same: true, committed_in_all: *all, committed_in_two: *two }
-            }
+            LogComparisonResult::Same(CommonPrefix {
+                committed_in_all_dirs: all,
+                committed_in_two_dirs: two,
+            }) => Self::Same { same: true, committed_in_all: *all, committed_in_two: *two },
             LogComparisonResult::Unrelated { what, .. } => Self::Unrelated { same: false, differs_in: what },
             LogComparisonResult::Differs { index, entries: held } => {
                 let held = held.iter().map(|(at, held)| EntrySummaryJson {
                     directory: verified[*at].directory.path.to_string_lossy(),
                     term: held.term,
-                    chain: format!("{:#010x}", held.chain),
+                    chain: format!("{:#010x}", held.chain_checksum),
                     data_bytes: held.data_bytes,
                 });
                 Self::Differs { same: false, first_difference: *index, entries: held.collect() }

@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use crate::job::task_flags::ResolutionArg;
 
-pub(super) async fn resolve(
+pub(super) async fn resolve_task(
     client: &Client,
     name: &str,
     resolution: ResolutionArg,
@@ -28,7 +28,7 @@ pub(super) async fn resolve(
     match client.once(name).resolve(resolution.resolution(result)?).await {
         Err(error @ TaskUpdateError::AlreadyDone(_)) => {
             let advice = format!("To run it a second time, run `sequor once {} --delete`", quote_word(name));
-            return Err(CliExitCode::Precondition.because(format!("{error}. {advice}")));
+            return Err(CliExitCode::Precondition.with_message(format!("{error}. {advice}")));
         }
         resolved => resolved?,
     }
@@ -37,12 +37,12 @@ pub(super) async fn resolve(
     buffered_stdout::print(&format!("{} {effect}\n", sanitize(name)))
 }
 
-pub(super) async fn delete(client: &Client, name: &str) -> Result<(), CliError> {
+pub(super) async fn delete_task(client: &Client, name: &str) -> Result<(), CliError> {
     client.once(name).delete().await?;
     buffered_stdout::print("deleted 1 task\n")
 }
 
-pub(super) async fn delete_prefix(client: &Client, prefix: &str) -> Result<(), CliError> {
+pub(super) async fn delete_tasks_with_prefix(client: &Client, prefix: &str) -> Result<(), CliError> {
     let DeletedTasks { deleted, kept } = delete_tasks(client, prefix).await?;
     let kept = match kept {
         0 => String::new(),
@@ -64,7 +64,7 @@ struct TaskJson<'a> {
     expires_ms: Option<i64>,
 }
 
-pub(super) async fn list(client: &Client, prefix: &str, format: OutputFormat) -> Result<(), CliError> {
+pub(super) async fn print_tasks(client: &Client, prefix: &str, format: OutputFormat) -> Result<(), CliError> {
     let (mut output, mut table) = (BufferedStdout::new(), Table::new(["name", "state", "since", "worker"]));
     for TaskSummary { name, state, at_ms, worker, expires_ms, .. } in &list_tasks(client, prefix).await? {
         let style = match state {
@@ -85,10 +85,10 @@ pub(super) async fn list(client: &Client, prefix: &str, format: OutputFormat) ->
             continue;
         }
         let state = state.to_string();
-        table.row(style, [sanitize(name), sanitize(&state), format_timestamp(*at_ms), sanitize(worker)]);
+        table.add_row(style, [sanitize(name), sanitize(&state), format_timestamp(*at_ms), sanitize(worker)]);
     }
     if format == OutputFormat::Table {
-        output.buffer().extend_from_slice(table.text(..0).as_bytes());
+        output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
     }
     output.flush().await
 }

@@ -15,7 +15,7 @@ use clap::{ArgGroup, ValueHint};
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
-    global_flags::{GlobalArgs, OutputFormat, duration, session_ttl},
+    global_flags::{GlobalArgs, OutputFormat, parse_duration, parse_session_ttl},
     signals::ShutdownSignalListener,
     terminal::{
         buffered_stdout,
@@ -30,7 +30,7 @@ use sequor_jobs::{JobsExt, RunOnceBuilder, RunOnceClaimResult, TaskError, TaskOu
 use tokio::time::sleep;
 
 use super::{
-    enclosing_calls::{enclosing_variable, reject_nested},
+    enclosing_calls::{enclosing_variable, reject_nested_call},
     program_with_context,
     task_executor::{OutputMode, TaskEnd, TaskExecutor},
     task_flags::{ResolutionArg, RetryArgs},
@@ -85,7 +85,7 @@ pub(crate) struct RunOnceArgs {
     wait: WaitArgs,
 
     /// How long the output is stored. The task stays done afterwards.
-    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_duration)]
     keep: Duration,
 
     /// If the task is already done, print nothing and exit with 0, even if its output is not stored.
@@ -93,11 +93,11 @@ pub(crate) struct RunOnceArgs {
     ignore_result: bool,
 
     /// Forget the name this long after the task is done, so that the command can run again. Default: never.
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     expire_after: Option<Duration>,
 
     /// Lock TTL: how long other callers wait if this machine or its connection fails. From 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_session_ttl)]
     ttl: Duration,
 
     /// Resolve an unknown outcome: mark the task as done, or let its next call run again.
@@ -130,17 +130,17 @@ pub(crate) struct RunOnceArgs {
 }
 
 fn log(text: &str) {
-    buffered_stdout::notice("sequor once", &sanitize(text));
+    buffered_stdout::print_notice("sequor once", &sanitize(text));
 }
 
 pub(crate) async fn run(args: RunOnceArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if args.result.is_some() && args.resolve != Some(ResolutionArg::Done) {
-        return Err(CliExitCode::Usage.because("--result requires `--resolve done`"));
+        return Err(CliExitCode::Usage.with_message("--result requires `--resolve done`"));
     }
     let name = args.name.as_deref().unwrap_or_default();
     // A library can start a task with such a name, so the other actions accept it. Here it is a mistyped flag.
     if name.starts_with('-') && (!args.command.is_empty() || args.list) {
-        return Err(CliExitCode::Usage.because(format!("unexpected flag {}", sanitize(name))));
+        return Err(CliExitCode::Usage.with_message(format!("unexpected flag {}", sanitize(name))));
     }
     let client = connection::connect(global).await?;
     if !args.command.is_empty() {
@@ -148,10 +148,10 @@ pub(crate) async fn run(args: RunOnceArgs, global: &GlobalArgs) -> Result<(), Cl
     }
     let action = async {
         match args.resolve {
-            Some(resolution) => admin::resolve(&client, name, resolution, args.result.as_deref()).await,
-            None if args.delete => admin::delete(&client, name).await,
-            None if args.delete_prefix => admin::delete_prefix(&client, name).await,
-            None => admin::list(&client, name, args.output).await,
+            Some(resolution) => admin::resolve_task(&client, name, resolution, args.result.as_deref()).await,
+            None if args.delete => admin::delete_task(&client, name).await,
+            None if args.delete_prefix => admin::delete_tasks_with_prefix(&client, name).await,
+            None => admin::print_tasks(&client, name, args.output).await,
         }
     };
     let done =
@@ -170,7 +170,7 @@ fn builder(client: &Client, name: &str, args: &RunOnceArgs) -> RunOnceBuilder {
         .worker(connection::process_name())
         .ttl(args.ttl)
         .retention(args.keep);
-    let once = args.wait.time().into_iter().fold(once, RunOnceBuilder::wait);
+    let once = args.wait.max_wait().into_iter().fold(once, RunOnceBuilder::wait);
     let once = args.expire_after.into_iter().fold(once, RunOnceBuilder::expire_after);
     if args.ignore_result { once.ignore_result() } else { once }
 }
@@ -182,7 +182,7 @@ async fn run_task(
     global: &GlobalArgs,
 ) -> Result<(), CliError> {
     let call = format!("once {name}");
-    reject_nested(&call)?;
+    reject_nested_call(&call)?;
     let retry = args.retry.options()?;
 
     let mut interruptions = ShutdownSignalListener::listen()?;
@@ -236,11 +236,12 @@ async fn run_task(
             }
             TaskEnd::Unknown(outcome, failure) => {
                 let advice = outcome.describe(&program_with_context(global));
-                let failure = failure.ok_or_else(|| CliExitCode::Precondition.because(sanitize(&advice)))?;
+                let failure =
+                    failure.ok_or_else(|| CliExitCode::Precondition.with_message(sanitize(&advice)))?;
                 log(&advice);
                 Err(failure.error)
             }
-            TaskEnd::Stopped => Err(supervisor.failure()),
+            TaskEnd::Stopped => Err(supervisor.stop_error()),
         }
     };
 
@@ -269,8 +270,10 @@ fn output_incomplete_message(name: &str) -> String {
 /// Converts an error of the library, and adds the advice that applies to the command line.
 fn task_failure(error: TaskError) -> CliError {
     match error {
-        TaskError::ResultUnavailable(_) => CliExitCode::ResultUnavailable
-            .because(format!("{}. Pass --ignore-result if you do not need it", sanitize(&error.to_string()))),
+        TaskError::ResultUnavailable(_) => CliExitCode::ResultUnavailable.with_message(format!(
+            "{}. Pass --ignore-result if you do not need it",
+            sanitize(&error.to_string())
+        )),
         error => error.into(),
     }
 }

@@ -44,18 +44,18 @@ pub(crate) struct BenchSweepArgs {
 
 impl BenchSweepArgs {
     /// Checks that every batch size fits into a request, before any time is spent on measuring.
-    pub(crate) fn check(&self) -> Result<(), CliError> {
-        self.batch.iter().try_for_each(|batch| load_generator::batch(*batch, self.size).map(drop))
+    pub(crate) fn check_batch_sizes(&self) -> Result<(), CliError> {
+        self.batch.iter().try_for_each(|batch| load_generator::build_batch(*batch, self.size).map(drop))
     }
 
     /// Measures every load on a cluster without added latency, closes the client, and renders the results as a table.
-    pub(crate) async fn measure_table(&self, client: Client) -> Result<String, CliError> {
+    pub(crate) async fn measure_and_render_table(&self, client: Client) -> Result<String, CliError> {
         let progress = self.progress_bar(1);
-        let rows = self.measure(client, NetworkLatency::default(), &progress).await?;
+        let rows = self.measure_loads(client, NetworkLatency::default(), &progress).await?;
         progress.finish_and_clear();
         let caption =
             format!("Throughput with {}; p50 and p99 are the commit latency of a batch:", self.describe());
-        Ok(tables::latency_table(caption, &rows).text())
+        Ok(tables::latency_table(caption, &rows).render_text())
     }
 
     /// Returns a progress bar for measuring every load on each of `clusters` clusters.
@@ -66,7 +66,7 @@ impl BenchSweepArgs {
     }
 
     /// Measures every load, then closes the client. `latency` is the latency that was added to the cluster's network.
-    pub(super) async fn measure(
+    pub(super) async fn measure_loads(
         &self,
         client: Client,
         latency: NetworkLatency,
@@ -87,7 +87,7 @@ impl BenchSweepArgs {
             self.in_flight.iter().flat_map(|in_flight| self.batch.iter().map(|batch| (*in_flight, *batch)));
         let load = |(in_flight, batch_records)| LoadParams {
             batch_records,
-            in_flight: usize::try_from(in_flight).expect("clap limits the range"),
+            batches_in_flight: usize::try_from(in_flight).expect("clap limits the range"),
             record_bytes: self.size,
             duration: self.seconds,
             latency,

@@ -96,8 +96,8 @@ pub(crate) struct BenchArgs {
 
 pub(crate) async fn run(args: BenchArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let mut interruptions = ShutdownSignalListener::listen()?;
-    args.sweep.check()?;
-    args.report.as_deref().map(bench_report::prepare).transpose()?;
+    args.sweep.check_batch_sizes()?;
+    args.report.as_deref().map(bench_report::prepare_report_dir).transpose()?;
     let logs_dir = (!args.existing).then(|| args.keep.clone().unwrap_or_else(env::temp_dir));
     let machine = HostInfo::read(logs_dir.as_deref());
     let (command, setup) = (command_line(), args.describe());
@@ -108,12 +108,12 @@ pub(crate) async fn run(args: BenchArgs, global: &GlobalArgs) -> Result<(), CliE
 
     // Print the results before writing the report, which may fail.
     buffered_stdout::print_best_effort(&match args.output {
-        OutputFormat::Table if report.warnings.is_empty() => report.text(),
-        OutputFormat::Table => format!("\n{}", report.text()),
-        OutputFormat::Json => report.json(),
+        OutputFormat::Table if report.warnings.is_empty() => report.render_text(),
+        OutputFormat::Table => format!("\n{}", report.render_text()),
+        OutputFormat::Json => report.render_json(),
     })?;
     let Some(dir) = &args.report else { return Ok(()) };
-    let (chart, page) = report.write(dir)?;
+    let (chart, page) = report.write_files(dir)?;
     args.print_message(&format!("\nWrote {} and {}", sanitize_path(&chart), sanitize_path(&page)))
 }
 
@@ -125,15 +125,15 @@ async fn measure(args: &BenchArgs, global: &GlobalArgs, report: &mut BenchReport
     for rtt in rtts {
         let latency = NetworkLatency { rtt, remote_client: args.remote_client };
         let rows = if args.existing {
-            args.sweep.measure(connection::connect(global).await?, latency, &progress).await?
+            args.sweep.measure_loads(connection::connect(global).await?, latency, &progress).await?
         } else {
-            let dir = WorkDir::new(args.kept_dir(rtt), "sequor-bench-")?;
+            let dir = WorkDir::new(args.kept_cluster_dir(rtt), "sequor-bench-")?;
             let (cluster, client) =
                 BenchCluster::start(dir.path(), BROKER_COUNT, latency, &[], global).await?;
-            if let Some(warning) = cluster.wait_until_idle().await {
+            if let Some(warning) = cluster.wait_until_disks_idle().await {
                 progress.suspend(|| args.warn(report, warning))?;
             }
-            args.sweep.measure(client, latency, &progress).await?
+            args.sweep.measure_loads(client, latency, &progress).await?
         };
         report.results.extend(rows);
     }
@@ -143,7 +143,7 @@ async fn measure(args: &BenchArgs, global: &GlobalArgs, report: &mut BenchReport
 
 impl BenchArgs {
     /// Returns the directory in which the cluster for a round-trip time is kept, if any.
-    fn kept_dir(&self, rtt: Duration) -> Option<PathBuf> {
+    fn kept_cluster_dir(&self, rtt: Duration) -> Option<PathBuf> {
         let dir = self.keep.clone()?;
         Some(if self.rtt.is_empty() { dir } else { dir.join(format!("rtt-{}us", rtt.as_micros())) })
     }
@@ -170,7 +170,7 @@ impl BenchArgs {
     fn print_message(&self, message: &str) -> Result<(), CliError> {
         match self.output {
             OutputFormat::Table => buffered_stdout::print_best_effort(&format!("{message}\n"))?,
-            OutputFormat::Json => stderr::line(message.trim_start()),
+            OutputFormat::Json => stderr::write_line(message.trim_start()),
         }
         Ok(())
     }
@@ -181,7 +181,7 @@ fn command_line() -> String {
     let words = env::args_os().skip(1).map(|word| match word.to_str() {
         // `quote` is for paths, and would turn a flag into one.
         Some(flag) if flag.starts_with('-') && !flag.contains(char::is_whitespace) => flag.to_owned(),
-        _ => shell_quoting::quote(Path::new(&word)),
+        _ => shell_quoting::quote_path(Path::new(&word)),
     });
     format!("sequor {}", words.collect::<Vec<_>>().join(" "))
 }
@@ -189,5 +189,5 @@ fn command_line() -> String {
 /// Returns a progress bar, which is hidden unless stderr is a terminal.
 pub(crate) fn progress_bar(template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("the template is valid");
-    stderr::bar(Some(0)).with_style(style)
+    stderr::terminal_progress_bar(Some(0)).with_style(style)
 }

@@ -39,25 +39,25 @@ pub(super) struct BenchReport {
 
 impl BenchReport {
     /// Renders the setup and the tables for a terminal.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn render_text(&self) -> String {
         let tables = if self.has_rtt() {
             tables::throughput_tables(&self.results)
         } else {
             vec![self.latency_table()]
         };
-        let tables: Vec<_> = tables.into_iter().map(ResultTable::text).collect();
+        let tables: Vec<_> = tables.into_iter().map(ResultTable::render_text).collect();
         format!("{}\n\n{}", self.setup, tables.join("\n"))
     }
 
-    pub(super) fn json(&self) -> String {
+    pub(super) fn render_json(&self) -> String {
         serde_json::to_string(self).expect("the results serialize to JSON") + "\n"
     }
 
     /// Writes the JSON, the chart and the page into a prepared directory. Returns the paths of the chart and the page.
-    pub(super) fn write(&self, dir: &Path) -> Result<(PathBuf, PathBuf), CliError> {
-        bench_report::write(dir, JSON_FILE, &self.json())?;
-        let chart = bench_report::write(dir, CHART_FILE, &self.chart().svg())?;
-        Ok((chart, bench_report::write(dir, PAGE_FILE, &self.page())?))
+    pub(super) fn write_files(&self, dir: &Path) -> Result<(PathBuf, PathBuf), CliError> {
+        bench_report::write_report_file(dir, JSON_FILE, &self.render_json())?;
+        let chart = bench_report::write_report_file(dir, CHART_FILE, &self.throughput_chart().render_svg())?;
+        Ok((chart, bench_report::write_report_file(dir, PAGE_FILE, &self.render_html())?))
     }
 
     fn has_rtt(&self) -> bool {
@@ -69,31 +69,33 @@ impl BenchReport {
         tables::latency_table(caption.to_owned(), &self.results)
     }
 
-    fn page(&self) -> String {
+    fn render_html(&self) -> String {
         let mut page = HtmlPage::new("sequor bench", &self.warnings);
         // The page already starts with the warnings.
-        page.chart(&Chart { warnings: Vec::new(), ..self.chart() });
-        page.heading("Results");
+        page.add_chart(&Chart { warnings: Vec::new(), ..self.throughput_chart() });
+        page.add_heading("Results");
         let by_rtt = if self.has_rtt() { tables::throughput_tables(&self.results) } else { Vec::new() };
         for table in by_rtt.into_iter().chain([self.latency_table()]) {
-            page.paragraph(&table.caption);
-            page.table(&table.header, table.rows);
+            page.add_paragraph(&table.caption);
+            page.add_table(&table.header, table.rows);
         }
-        page.heading("Command and machine");
-        page.key_value_table(&[vec![("command", self.command.clone())], self.machine.rows()].concat());
+        page.add_heading("Command and machine");
+        page.add_key_value_table(
+            &[vec![("command", self.command.clone())], self.machine.labelled_values()].concat(),
+        );
         page.render()
     }
 
     /// Returns the chart of records per second against batch size, with a line for each round-trip time and number of
     /// batches in flight. To keep the chart legible, only the lowest number in flight has its limits drawn.
-    fn chart(&self) -> Chart {
-        let curves = tables::curves(&self.results);
+    fn throughput_chart(&self) -> Chart {
+        let curves = tables::split_into_curves(&self.results);
         let mut lines = Vec::new();
-        for (colour, curve) in curves.iter().enumerate() {
+        for (colour_index, curve) in curves.iter().enumerate() {
             let first = &curve[0];
             let line = |name, is_dashed, y: fn(&BenchRow) -> Option<f64>| {
                 let points = curve.iter().filter_map(|row| Some((row.batch as f64, y(row)?))).collect();
-                DataSeries { name, points, colour, is_dashed }
+                DataSeries { name, points, colour_index, is_dashed }
             };
             let rtt = if self.has_rtt() { format!("RTT {}, ", format_rtt(first)) } else { String::new() };
             lines.push(line(format!("{rtt}{} in flight", first.in_flight), false, |row| {
@@ -143,12 +145,12 @@ mod tests {
     }
 
     fn legend(chart: &Chart) -> Vec<(&str, usize, bool)> {
-        chart.lines.iter().map(|line| (line.name.as_str(), line.colour, line.is_dashed)).collect()
+        chart.lines.iter().map(|line| (line.name.as_str(), line.colour_index, line.is_dashed)).collect()
     }
 
     #[test]
     fn chart_has_a_line_per_round_trip_and_dashed_limits_for_the_fewest_batches_in_flight() {
-        let chart = report(tables::example(&[1, 5], false, &[1, 16], &[1, 100])).chart();
+        let chart = report(tables::example_rows(&[1, 5], false, &[1, 16], &[1, 100])).throughput_chart();
         let expected = [
             ("RTT 1 ms, 1 in flight", 0, false),
             ("limit 1/RTT at 1 ms: 1,000 batches/s", 0, true),
@@ -163,14 +165,14 @@ mod tests {
 
     #[test]
     fn chart_without_round_trips_has_no_limits() {
-        let chart = report(tables::example(&[0], false, &[1, 16], &[1])).chart();
+        let chart = report(tables::example_rows(&[0], false, &[1, 16], &[1])).throughput_chart();
         assert_eq!(legend(&chart), [("1 in flight", 0, false), ("16 in flight", 1, false)]);
     }
 
     #[test]
     fn page_and_chart_start_with_the_warnings() {
-        let report = report(tables::example(&[1], false, &[1], &[1]));
-        let (page, chart) = (report.page(), report.chart().svg());
+        let report = report(tables::example_rows(&[1], false, &[1], &[1]));
+        let (page, chart) = (report.render_html(), report.throughput_chart().render_svg());
         assert!(page.find("Warning: busy").unwrap() < page.find("<svg").unwrap(), "{page}");
         assert!(chart.split("<text").nth(1).unwrap().contains("Warning: busy"), "{chart}");
     }

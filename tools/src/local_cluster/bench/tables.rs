@@ -20,10 +20,10 @@ pub(super) struct ResultTable {
 
 impl ResultTable {
     /// Renders the caption and the table for a terminal.
-    pub(super) fn text(self) -> String {
+    pub(super) fn render_text(self) -> String {
         let mut table = Table::new(self.header);
-        self.rows.into_iter().for_each(|row| table.row(RowStyle::Plain, row));
-        format!("{}\n\n{}", self.caption, table.text(..))
+        self.rows.into_iter().for_each(|row| table.add_row(RowStyle::Plain, row));
+        format!("{}\n\n{}", self.caption, table.render_text(..))
     }
 }
 
@@ -52,7 +52,7 @@ pub(super) fn latency_table(caption: String, rows: &[BenchRow]) -> ResultTable {
 
 /// Splits the rows of a sweep into curves. The rows of a curve differ only in their batch size. The curves are ordered
 /// by batches in flight, and then by round-trip time.
-pub(super) fn curves(rows: &[BenchRow]) -> Vec<&[BenchRow]> {
+pub(super) fn split_into_curves(rows: &[BenchRow]) -> Vec<&[BenchRow]> {
     let is_same_curve =
         |one: &BenchRow, next: &BenchRow| (one.rtt_ms, one.in_flight) == (next.rtt_ms, next.in_flight);
     let mut curves: Vec<_> = rows.chunk_by(is_same_curve).collect();
@@ -64,7 +64,7 @@ pub(super) fn curves(rows: &[BenchRow]) -> Vec<&[BenchRow]> {
 /// of batches in flight has its own tables.
 pub(super) fn throughput_tables(rows: &[BenchRow]) -> Vec<ResultTable> {
     let mut tables = Vec::new();
-    for curves in curves(rows).chunk_by(|one, next| one[0].in_flight == next[0].in_flight) {
+    for curves in split_into_curves(rows).chunk_by(|one, next| one[0].in_flight == next[0].in_flight) {
         // The last curve has the highest round-trip time, so it shows whether the client is remote.
         let columns = curves[curves.len() - 1];
         let in_flight = format_count(columns[0].in_flight as u64, "batch");
@@ -76,7 +76,7 @@ pub(super) fn throughput_tables(rows: &[BenchRow]) -> Vec<ResultTable> {
                 columns[shown.clone()].iter().map(|row| format!("batch {}", format_thousands(row.batch))),
             );
             if has_limit {
-                insert_limit(
+                insert_limit_cells(
                     &mut header,
                     format!("limit {}", limit_formula(&columns[0])),
                     "of limit".to_owned(),
@@ -87,8 +87,8 @@ pub(super) fn throughput_tables(rows: &[BenchRow]) -> Vec<ResultTable> {
                 cells.extend(curve[shown.clone()].iter().map(|row| format_number(row.records_per_second)));
                 if has_limit {
                     let (limit, share) =
-                        limit_and_share(&curve[0]).unwrap_or(("-".to_owned(), "-".to_owned()));
-                    insert_limit(&mut cells, limit, share);
+                        format_limit_and_share(&curve[0]).unwrap_or(("-".to_owned(), "-".to_owned()));
+                    insert_limit_cells(&mut cells, limit, share);
                 }
                 cells
             };
@@ -103,13 +103,13 @@ pub(super) fn throughput_tables(rows: &[BenchRow]) -> Vec<ResultTable> {
 }
 
 /// Inserts the limit before the cell of the smallest batch size, and the share of the limit after it.
-fn insert_limit(cells: &mut Vec<String>, limit: String, share: String) {
+fn insert_limit_cells(cells: &mut Vec<String>, limit: String, share: String) {
     cells.insert(1, limit);
     cells.insert(3, share);
 }
 
 /// Formats the limit in batches per second, and the share of it that a measurement reached.
-fn limit_and_share(row: &BenchRow) -> Option<(String, String)> {
+fn format_limit_and_share(row: &BenchRow) -> Option<(String, String)> {
     let limit = row.limit_records_per_second?;
     Some((
         format_number(limit / row.batch as f64),
@@ -128,10 +128,10 @@ pub(super) fn format_rtt(row: &BenchRow) -> String {
 
 /// Returns the rows of a sweep in which every measurement reaches 90 % of its limit.
 #[cfg(test)]
-pub(super) fn example(
+pub(super) fn example_rows(
     rtts_ms: &[u64],
     remote_client: bool,
-    in_flight: &[usize],
+    batches_in_flight: &[usize],
     batches: &[u64],
 ) -> Vec<BenchRow> {
     use std::time::Duration;
@@ -142,12 +142,17 @@ pub(super) fn example(
     for rtt_ms in rtts_ms {
         let latency = NetworkLatency { rtt: Duration::from_millis(*rtt_ms), remote_client };
         let batch_latency = (latency.rtt + latency.client_rtt()).max(Duration::from_micros(90)) * 10 / 9;
-        for (&in_flight, &batch_records) in
-            in_flight.iter().flat_map(|it| batches.iter().map(move |batch| (it, batch)))
+        for (&batches_in_flight, &batch_records) in
+            batches_in_flight.iter().flat_map(|it| batches.iter().map(move |batch| (it, batch)))
         {
-            let load =
-                LoadParams { batch_records, in_flight, record_bytes: 128, duration: batch_latency, latency };
-            rows.push(BenchRow::new(load, vec![batch_latency; in_flight], batch_latency));
+            let load = LoadParams {
+                batch_records,
+                batches_in_flight,
+                record_bytes: 128,
+                duration: batch_latency,
+                latency,
+            };
+            rows.push(BenchRow::new(load, vec![batch_latency; batches_in_flight], batch_latency));
         }
     }
     rows
@@ -158,8 +163,8 @@ mod tests {
     use super::*;
 
     /// Returns the lines of the throughput tables, without the colours of a terminal.
-    fn lines(rows: &[BenchRow]) -> Vec<String> {
-        let text: String = throughput_tables(rows).into_iter().map(ResultTable::text).collect();
+    fn throughput_table_lines(rows: &[BenchRow]) -> Vec<String> {
+        let text: String = throughput_tables(rows).into_iter().map(ResultTable::render_text).collect();
         text.lines().map(|line| line.replace("\u{1b}[1m", "").replace("\u{1b}[0m", "")).collect()
     }
 
@@ -173,12 +178,12 @@ mod tests {
             " 1 ms        1,000      900      90 %      900,000",
             "30 ms         33.3     30.0      90 %       30,000",
         ];
-        assert_eq!(lines(&example(&[0, 1, 30], false, &[1], &[1, 1000])), expected);
+        assert_eq!(throughput_table_lines(&example_rows(&[0, 1, 30], false, &[1], &[1, 1000])), expected);
     }
 
     #[test]
     fn limit_grows_with_batches_in_flight_and_halves_for_a_remote_client() {
-        let tables = throughput_tables(&example(&[5], true, &[1, 16], &[10]));
+        let tables = throughput_tables(&example_rows(&[5], true, &[1, 16], &[10]));
         let limits: Vec<_> =
             tables.iter().map(|table| (&table.header[1][..], table.rows[0].join(" "))).collect();
         let expected =
@@ -188,8 +193,12 @@ mod tests {
 
     #[test]
     fn many_batch_sizes_continue_in_further_tables_within_80_columns() {
-        let lines =
-            lines(&example(&[1, 200], true, &[16], &[1, 10, 100, 1000, 2000, 4000, 5000, 6000, 7000]));
+        let lines = throughput_table_lines(&example_rows(
+            &[1, 200],
+            true,
+            &[16],
+            &[1, 10, 100, 1000, 2000, 4000, 5000, 6000, 7000],
+        ));
         assert!(lines.iter().all(|line| line.chars().count() <= 80), "{lines:#?}");
         assert_eq!(lines[lines.len() - 3].trim(), "RTT  batch 7,000", "{lines:#?}");
     }

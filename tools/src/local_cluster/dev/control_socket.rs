@@ -14,7 +14,9 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use sequor_cli_common::web_ui_demo_actions::{CONNECTION_TIMEOUT, NAME, receive, send, short_path};
+use sequor_cli_common::web_ui_demo_actions::{
+    CONNECTION_TIMEOUT, NAME, control_socket_path, receive_json, send_json,
+};
 use tokio::{
     net::{UnixListener, UnixStream},
     time::{sleep, timeout},
@@ -41,7 +43,7 @@ impl ControlSocket {
         // Remove a stale socket left by a killed `dev`. If that fails, `bind` reports the error.
         let _none = fs::remove_file(&path);
         let dir = File::open(dir)?;
-        let socket = Self { listener: UnixListener::bind(short_path(&dir))?, path };
+        let socket = Self { listener: UnixListener::bind(control_socket_path(&dir))?, path };
         fs::set_permissions(&socket.path, Permissions::from_mode(0o600))?;
         Ok(socket)
     }
@@ -74,6 +76,6 @@ async fn handle_connection(mut stream: UnixStream, controls: &DemoController<'_>
     if stream.peer_cred()?.uid() != rustix::process::geteuid().as_raw() {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
-    let response = controls.execute(receive(&mut stream).await?).await;
-    send(&mut stream, &response).await
+    let response = controls.execute(receive_json(&mut stream).await?).await;
+    send_json(&mut stream, &response).await
 }

@@ -44,17 +44,17 @@ pub(super) fn write_ready_file(dir: &Path, ready: &str) -> io::Result<File> {
 
 /// Returns the JSON status of the `dev` process running in `dir`, and the file that it has locked. Returns `None` if no
 /// `dev` process is ready there.
-fn running(dir: &Path) -> io::Result<Option<(Value, File)>> {
+fn find_running_dev(dir: &Path) -> io::Result<Option<(Value, File)>> {
     let mut file = match File::open(dir.join("dev.json")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
     let mut ready = String::new();
     file.read_to_string(&mut ready)?;
-    Ok(if has_ended(&file)? { None } else { Some((serde_json::from_str(&ready)?, file)) })
+    Ok(if has_dev_exited(&file)? { None } else { Some((serde_json::from_str(&ready)?, file)) })
 }
 
-fn has_ended(file: &File) -> io::Result<bool> {
+fn has_dev_exited(file: &File) -> io::Result<bool> {
     match file.try_lock_shared() {
         Ok(()) => file.unlock().map(|()| true),
         Err(TryLockError::WouldBlock) => Ok(false),
@@ -62,16 +62,16 @@ fn has_ended(file: &File) -> io::Result<bool> {
     }
 }
 
-fn cannot_start(dir: &Path) -> impl Fn(io::Error) -> CliError + Copy {
+fn start_error(dir: &Path) -> impl Fn(io::Error) -> CliError + Copy {
     let text = move || format!("cannot start a process in the background, or write to {}", dir.display());
     move |error| CliError::from(error).context(text())
 }
 
 /// Runs the current command line again in the background, waits until its cluster is ready, and returns its JSON
 /// status. If a `dev` is already running in `dir`, returns the status of that one.
-pub(super) async fn start(dir: &Path) -> Result<Value, CliError> {
-    let failed = cannot_start(dir);
-    if let Some((ready, _)) = running(dir).map_err(failed)? {
+pub(super) async fn start_in_background(dir: &Path) -> Result<Value, CliError> {
+    let failed = start_error(dir);
+    if let Some((ready, _)) = find_running_dev(dir).map_err(failed)? {
         return Ok(ready);
     }
     let parent_dir = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -102,26 +102,26 @@ pub(super) async fn start(dir: &Path) -> Result<Value, CliError> {
 }
 
 /// Stops the `dev` running in `dir`, and waits for it to exit. Returns false if none is running.
-pub(super) async fn stop(dir: &Path, stop_timeout: Duration) -> Result<bool, CliError> {
+pub(super) async fn stop_running_dev(dir: &Path, stop_timeout: Duration) -> Result<bool, CliError> {
     if !dir.is_dir() {
         let text =
             format!("there is no cluster in {}: use --data to select another directory", dir.display());
-        return Err(CliExitCode::Precondition.because(text));
+        return Err(CliExitCode::Precondition.with_message(text));
     }
-    let failed = cannot_start(dir);
-    let Some((ready, file)) = running(dir).map_err(failed)? else { return Ok(false) };
+    let failed = start_error(dir);
+    let Some((ready, file)) = find_running_dev(dir).map_err(failed)? else { return Ok(false) };
     let pid = ready["pid"].as_i64().and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
     let pid = pid.ok_or_else(|| failed(io::Error::other(format!("dev.json has no valid pid: {ready}"))))?;
     kill_process(pid, Signal::TERM).map_err(|error| failed(error.into()))?;
     let ended = async {
-        while !has_ended(&file)? {
+        while !has_dev_exited(&file)? {
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
     };
     match timeout(stop_timeout, ended).await {
         Ok(ended) => ended.map(|()| true).map_err(failed),
-        Err(_elapsed) => Err(CliExitCode::Unreachable.because(format!(
+        Err(_elapsed) => Err(CliExitCode::Unreachable.with_message(format!(
             "process {} did not exit within {} of SIGTERM",
             pid.as_raw_nonzero(),
             humantime::format_duration(stop_timeout)

@@ -9,7 +9,7 @@ use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 use sequor_broker::testing::Cluster;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    terminal::sanitize::excerpt,
+    terminal::sanitize::printable_excerpt,
     web_ui_demo_actions::{BrokerDownReason, DemoClusterState, DemoUiCommand, DemoUiResponse},
 };
 use sequor_client::{
@@ -35,7 +35,7 @@ const LOCK: (&str, &str) = ("demo", "page/guarded");
 #[derive(Debug)]
 pub(super) struct DemoController<'a> {
     cluster: &'a Cluster,
-    halted: RefCell<BTreeMap<u64, BrokerDownReason>>,
+    halted_brokers: RefCell<BTreeMap<u64, BrokerDownReason>>,
     /// Held while a broker is being stopped or started.
     broker_mutex: Mutex<()>,
     /// The two demo clients, each connected on first use.
@@ -48,8 +48,8 @@ pub(super) struct DemoController<'a> {
 
 impl<'a> DemoController<'a> {
     pub(super) fn new(cluster: &'a Cluster) -> Self {
-        let (halted, broker_mutex, clients, writer, won) = Default::default();
-        Self { cluster, halted, broker_mutex, clients, writer, held_lock: won }
+        let (halted_brokers, broker_mutex, clients, writer, won) = Default::default();
+        Self { cluster, halted_brokers, broker_mutex, clients, writer, held_lock: won }
     }
 
     pub(super) async fn execute(&self, command: DemoUiCommand) -> DemoUiResponse {
@@ -63,10 +63,10 @@ impl<'a> DemoController<'a> {
             }
             DemoUiCommand::Start { broker } => self.set_broker_state(broker, None).await,
             DemoUiCommand::Append { text } => self.with_writer(|writer| writer.append(text)),
-            DemoUiCommand::Write { on } => self.with_writer(|writer| Ok(writer.keep_writing(on))),
+            DemoUiCommand::Write { on } => self.with_writer(|writer| Ok(writer.set_continuous_mode(on))),
             DemoUiCommand::Put { key, value } => with_action_timeout(self.put(key, value)).await,
             DemoUiCommand::Contest => with_action_timeout(self.race_for_lock()).await,
-            DemoUiCommand::Release => with_action_timeout(self.release()).await,
+            DemoUiCommand::Release => with_action_timeout(self.release_demo_lock()).await,
         };
         let won = self.held_lock.borrow();
         let describe = |(lock, outcome): &(Lock, String)| match lock.validity().remaining().is_zero() {
@@ -78,7 +78,7 @@ impl<'a> DemoController<'a> {
             false => outcome.clone(),
         };
         let panel = DemoClusterState {
-            halted: self.halted.borrow().clone(),
+            halted: self.halted_brokers.borrow().clone(),
             writer: self.writer.borrow().as_ref().map(DemoWriter::stats),
             contest: won.as_ref().map(describe),
         };
@@ -92,7 +92,7 @@ impl<'a> DemoController<'a> {
         wanted: Option<BrokerDownReason>,
     ) -> Result<String, CliError> {
         let (_turn, id) = (self.broker_mutex.lock().await, BrokerId(broker));
-        let now = self.halted.borrow().get(&broker).copied();
+        let now = self.halted_brokers.borrow().get(&broker).copied();
         let message = match (now, wanted) {
             (_, Some(BrokerDownReason::Stopped)) => {
                 self.cluster.kill(id).await.map_err(to_failure)?;
@@ -114,13 +114,13 @@ impl<'a> DemoController<'a> {
             }
         };
         match wanted {
-            Some(halt) => self.halted.borrow_mut().insert(broker, halt),
-            None => self.halted.borrow_mut().remove(&broker),
+            Some(halt) => self.halted_brokers.borrow_mut().insert(broker, halt),
+            None => self.halted_brokers.borrow_mut().remove(&broker),
         };
         Ok(message)
     }
 
-    fn config(&self) -> Config {
+    fn client_config(&self) -> Config {
         self.cluster
             .client_config()
             .with_request_timeout(CLIENT_TIMEOUT)
@@ -128,7 +128,7 @@ impl<'a> DemoController<'a> {
     }
 
     async fn client(&self, which: usize) -> Result<&Client, CliError> {
-        let config = self.config();
+        let config = self.client_config();
         Ok(self.clients[which].get_or_try_init(|| Client::connect(&config)).await?)
     }
 
@@ -136,22 +136,23 @@ impl<'a> DemoController<'a> {
     fn with_writer<T>(&self, action: impl FnOnce(&DemoWriter) -> T) -> T {
         let mut writer = self.writer.borrow_mut();
         writer.take_if(|writer| writer.stats().error.is_some());
-        action(writer.get_or_insert_with(|| DemoWriter::start(self.config())))
+        action(writer.get_or_insert_with(|| DemoWriter::start(self.client_config())))
     }
 
     async fn put(&self, key: String, value: String) -> Result<String, CliError> {
         if key.starts_with('\0') {
             return Err(
-                CliExitCode::Usage.because("keys that start with a zero byte are reserved for sequor")
+                CliExitCode::Usage.with_message("keys that start with a zero byte are reserved for sequor")
             );
         }
-        let (shown_key, shown_value) = (excerpt(key.as_bytes()), excerpt(value.as_bytes()));
+        let (shown_key, shown_value) =
+            (printable_excerpt(key.as_bytes()), printable_excerpt(value.as_bytes()));
         let revision = self.client(0).await?.kv().put(key, value).await?;
         Ok(format!("You set the key “{shown_key}” to “{shown_value}” at revision {revision}."))
     }
 
     async fn race_for_lock(&self) -> Result<String, CliError> {
-        self.release().await?;
+        self.release_demo_lock().await?;
         let workers = [("worker A", self.client(0).await?), ("worker B", self.client(1).await?)];
         let take = |(name, client): (&'static str, &Client)| {
             let lock = client.lock(LOCK.0).value(name).fence(FenceScope::Prefix(LOCK.1.into()));
@@ -178,7 +179,7 @@ impl<'a> DemoController<'a> {
         Ok(format!("Two workers raced for the lock “{}”. Then both tried to write.", LOCK.0))
     }
 
-    async fn release(&self) -> Result<String, CliError> {
+    async fn release_demo_lock(&self) -> Result<String, CliError> {
         let Some((lock, _)) = self.held_lock.take() else {
             return Ok("No worker holds the lock.".to_owned());
         };
@@ -191,7 +192,7 @@ async fn with_action_timeout(
     action: impl Future<Output = Result<String, CliError>>,
 ) -> Result<String, CliError> {
     timeout(ACTION_TIMEOUT, Box::pin(action)).await.unwrap_or_else(|_| {
-        Err(CliExitCode::Unreachable.because(format!(
+        Err(CliExitCode::Unreachable.with_message(format!(
             "no leader responded within {} s. The action may still be applied once a majority of the brokers is \
              running again",
             ACTION_TIMEOUT.as_secs()

@@ -7,7 +7,7 @@ use std::{convert::Infallible, time::Duration};
 
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    terminal::sanitize::excerpt,
+    terminal::sanitize::printable_excerpt,
     web_ui_demo_actions::DemoWriterStats,
 };
 use sequor_client::{
@@ -32,51 +32,51 @@ const CONTINUOUS_WRITE_MAX: Duration = Duration::from_secs(30 * 60);
 /// A handle to the background task that appends demo records and verifies them. Dropping it stops the task.
 #[derive(Debug)]
 pub(super) struct DemoWriter {
-    texts: mpsc::Sender<String>,
+    record_tx: mpsc::Sender<String>,
     /// When continuous mode ends.
-    continuous_deadline: watch::Sender<Instant>,
+    continuous_mode_deadline: watch::Sender<Instant>,
     stats: watch::Sender<DemoWriterStats>,
     _task: JoinSet<()>,
 }
 
 impl DemoWriter {
     pub(super) fn start(config: Config) -> Self {
-        let ((texts, queue), (until, until_rx)) =
+        let ((record_tx, record_rx), (until, until_rx)) =
             (mpsc::channel(QUEUE_CAPACITY), watch::channel(Instant::now()));
         let (stats, mut task) = (watch::Sender::new(DemoWriterStats::default()), JoinSet::new());
-        let work = DemoWriterTask { queue, continuous_deadline: until_rx, stats: stats.clone() };
+        let work = DemoWriterTask { record_rx, continuous_mode_deadline: until_rx, stats: stats.clone() };
         let own = stats.clone();
         task.spawn(async move {
             let Err(failure) = work.run(config).await;
             own.send_modify(|stats| stats.error = Some(failure.to_string()));
         });
-        Self { texts, continuous_deadline: until, stats, _task: task }
+        Self { record_tx, continuous_mode_deadline: until, stats, _task: task }
     }
 
     pub(super) fn stats(&self) -> DemoWriterStats {
         let stats = self.stats.borrow().clone();
         DemoWriterStats {
-            is_writing: stats.error.is_none() && *self.continuous_deadline.borrow() > Instant::now(),
+            is_writing: stats.error.is_none() && *self.continuous_mode_deadline.borrow() > Instant::now(),
             ..stats
         }
     }
 
     /// Queues a record without waiting for its acknowledgement.
     pub(super) fn append(&self, text: String) -> Result<String, CliError> {
-        let message = format!("You sent the record “{}”.", excerpt(text.as_bytes()));
+        let message = format!("You sent the record “{}”.", printable_excerpt(text.as_bytes()));
         let full = |_| {
-            CliExitCode::Unreachable.because(format!(
+            CliExitCode::Unreachable.with_message(format!(
                 "the record was not sent: the queue is full, with {QUEUE_CAPACITY} records already waiting \
                  for a leader"
             ))
         };
-        self.texts.try_send(text).map_err(full)?;
+        self.record_tx.try_send(text).map_err(full)?;
         self.stats.send_modify(|stats| stats.sent += 1);
         Ok(message)
     }
 
-    pub(super) fn keep_writing(&self, on: bool) -> String {
-        self.continuous_deadline
+    pub(super) fn set_continuous_mode(&self, on: bool) -> String {
+        self.continuous_mode_deadline
             .send_replace(Instant::now() + if on { CONTINUOUS_WRITE_MAX } else { Duration::ZERO });
         if on { "You started the writer." } else { "You stopped the writer." }.to_owned()
     }
@@ -84,8 +84,8 @@ impl DemoWriter {
 
 /// The background task of the demo writer.
 struct DemoWriterTask {
-    queue: mpsc::Receiver<String>,
-    continuous_deadline: watch::Receiver<Instant>,
+    record_rx: mpsc::Receiver<String>,
+    continuous_mode_deadline: watch::Receiver<Instant>,
     stats: watch::Sender<DemoWriterStats>,
 }
 
@@ -96,18 +96,18 @@ impl DemoWriterTask {
         let own = RecordFilter { producer: Some(PRODUCER_NAME.to_owned()), ..RecordFilter::default() };
         let (tail, stats) = (client.tail_filtered(client.end().await?.end, own).await?, self.stats.clone());
         tokio::select! {
-            failed = self.write(&producer) => failed,
+            failed = self.write_records(&producer) => failed,
             failed = read_back(tail, producer.initial_state().next, &stats) => failed,
         }
     }
 
-    async fn write(&mut self, producer: &Producer) -> Result<Infallible, CliError> {
+    async fn write_records(&mut self, producer: &Producer) -> Result<Infallible, CliError> {
         let mut generated = 0;
         loop {
-            let keeps_writing = *self.continuous_deadline.borrow_and_update() > Instant::now();
+            let keeps_writing = *self.continuous_mode_deadline.borrow_and_update() > Instant::now();
             let record = tokio::select! {
-                Some(text) = self.queue.recv() => Record::new(text),
-                _ = self.continuous_deadline.changed() => continue,
+                Some(text) = self.record_rx.recv() => Record::new(text),
+                _ = self.continuous_mode_deadline.changed() => continue,
                 () = sleep(WRITE_INTERVAL), if keeps_writing => {
                     generated += 1;
                     self.stats.send_modify(|stats| stats.sent += 1);

@@ -31,11 +31,13 @@ use sequor_broker::{
 };
 use sequor_cli_common::{
     context_file,
-    exit_codes::{CliError, CliExitCode, HasExitCode, cannot},
+    exit_codes::{CliError, CliExitCode, HasExitCode, cannot_error},
     flag_or_env::env_unless_empty,
     global_flags::{GlobalArgs, OutputFormat},
     signals::ShutdownSignalListener,
-    terminal::{buffered_stdout, humanize::plain_count, sanitize::sanitize_path, shell_quoting, stderr},
+    terminal::{
+        buffered_stdout, humanize::format_plain_count, sanitize::sanitize_path, shell_quoting, stderr,
+    },
 };
 use sequor_client::{
     Address,
@@ -98,7 +100,7 @@ pub(crate) struct DevArgs {
     http: Option<SocketAddr>,
 
     /// Set a configuration key of all brokers. It overrides their files and the environment. Can be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_shared_assignment)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_shared_override)]
     set: Vec<(String, String)>,
 
     /// Run in the background, and return once the cluster is ready. The cluster logs to dev.log in its directory.
@@ -142,12 +144,12 @@ fn cluster_failure(dir: &Path, error: ClusterError) -> CliError {
 pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let request_timeout = global.request_timeout.get()?;
     if args.stop {
-        let was_running = daemonize::stop(&args.data, request_timeout).await?;
+        let was_running = daemonize::stop_running_dev(&args.data, request_timeout).await?;
         let what = if was_running { "stopped" } else { "`sequor dev` is not running" };
         return buffered_stdout::print_best_effort(&format!("{}: {what}\n", sanitize_path(&args.data)));
     }
     if args.detach {
-        return detach(&args, global).await;
+        return start_detached(&args, global).await;
     }
     let mut stop = ShutdownSignalListener::listen()?;
     let (cluster, leader) = tokio::select! {
@@ -160,12 +162,12 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
     let is_default =
         cluster.dir().brokers().first().is_some_and(|(_, address)| *address == DEFAULT_LISTEN.into());
     let (mut gateway, gateway_warning) = DevGateway::start(cluster.dir(), is_default, global).await?;
-    gateway_warning.iter().for_each(|warning| buffered_stdout::notice("sequor", warning));
+    gateway_warning.iter().for_each(|warning| buffered_stdout::print_notice("sequor", warning));
     // Only warn if the control socket cannot be created: the cluster is still useful on a file system without Unix
     // sockets.
     let warn_no_controls = |error: &io::Error| {
         let dir = sanitize_path(&args.data);
-        buffered_stdout::notice(
+        buffered_stdout::print_notice(
             "sequor",
             &format!("the web UI has no controls: cannot create a socket in {dir}: {error}"),
         );
@@ -173,10 +175,10 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
     let socket = gateway
         .as_ref()
         .and_then(|_| ControlSocket::listen(cluster.dir().path()).inspect_err(warn_no_controls).ok());
-    let ready = json(cluster.dir(), leader, gateway.as_ref(), gateway_warning);
+    let ready = ready_json(cluster.dir(), leader, gateway.as_ref(), gateway_warning);
     let written = daemonize::write_ready_file(cluster.dir().path(), &ready);
-    let _running = written.map_err(cannot("write dev.json in the cluster's directory"))?;
-    announce(&args, global, cluster.dir(), leader, &ready)?;
+    let _running = written.map_err(cannot_error("write dev.json in the cluster's directory"))?;
+    announce_ready(&args, global, cluster.dir(), leader, &ready)?;
     let failure = tokio::select! {
         biased;
         _ = stop.next() => None,
@@ -190,7 +192,7 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
         None => tokio::select! {
             stopped = cluster.stop() => Ok(stopped.map_err(failed)?),
             // Exit immediately on a second signal. The data on disk is crash-safe at any time.
-            again = stop.next_distinct() => signals::exit(again.exit_code() as i32),
+            again = stop.wait_for_second_signal() => signals::exit(again.exit_code() as i32),
         },
         // A broker has failed. Returning kills the remaining brokers, which is safe for their logs.
         Some(failure) => Err(failed(failure)),
@@ -198,28 +200,28 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
 }
 
 /// Starts the cluster in the background, and reports when it is ready.
-async fn detach(args: &DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
+async fn start_detached(args: &DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let waiting = Spinner::start("starting the brokers");
-    let ready = daemonize::start(&args.data).await?;
+    let ready = daemonize::start_in_background(&args.data).await?;
     let dir =
         ClusterDir::find(&args.data).map_err(to_failure)?.expect("a cluster is running in the directory");
     drop(waiting);
     let leader = BrokerId(ready["leader"].as_u64().unwrap_or_default());
     // Print the gateway's URLs. In the foreground, the gateway prints them itself.
     if let Some(url) = ready["gateway"].as_str().filter(|_| args.output == OutputFormat::Table) {
-        buffered_stdout::notice("sequor gateway", &format!("topics are at {url}/v1/log/TOPIC"));
+        buffered_stdout::print_notice("sequor gateway", &format!("topics are at {url}/v1/log/TOPIC"));
         let etcd = ready["etcd"].as_str().unwrap_or(url);
-        buffered_stdout::notice("sequor gateway", &format!("the etcd API is at {etcd}"));
+        buffered_stdout::print_notice("sequor gateway", &format!("the etcd API is at {etcd}"));
         if let Some(kafka) = ready["kafka"].as_str() {
-            buffered_stdout::notice("sequor gateway", &format!("Kafka clients connect to {kafka}"));
+            buffered_stdout::print_notice("sequor gateway", &format!("Kafka clients connect to {kafka}"));
         }
-        buffered_stdout::notice("sequor gateway", &format!("the web UI is at {url}/"));
+        buffered_stdout::print_notice("sequor gateway", &format!("the web UI is at {url}/"));
     }
     ready["gateway_warning"]
         .as_str()
         .into_iter()
-        .for_each(|warning| buffered_stdout::notice("sequor", warning));
-    announce(args, global, &dir, leader, &ready.to_string())
+        .for_each(|warning| buffered_stdout::print_notice("sequor", warning));
+    announce_ready(args, global, &dir, leader, &ready.to_string())
 }
 
 /// Creates or opens the cluster, starts it, and waits until it accepts writes.
@@ -228,7 +230,8 @@ async fn start(args: &DevArgs, request_timeout: Duration) -> Result<(Cluster, Br
     let failed = |error| cluster_failure(&args.data, error);
     let existing = ClusterDir::find(&args.data).map_err(to_failure)?;
     let defaults = PartialConfig { segment_bytes: Some(SEGMENT_BYTES), ..PartialConfig::default() };
-    let builder = Cluster::builder().data(&args.data).settings(settings(args)?).defaults(defaults);
+    let builder =
+        Cluster::builder().data(&args.data).settings(shared_broker_settings(args)?).defaults(defaults);
     let mut builder = builder.timeout(request_timeout);
     if let Some(brokers) = args.brokers {
         builder = builder.brokers(brokers);
@@ -259,7 +262,7 @@ async fn wait_until_readable(cluster: &Cluster, full: ClusterError) -> Result<Br
         cluster.wait_until("a leader that serves reads", |brokers| brokers.values().any(can_serve));
     match timeout(READ_ONLY_LEADER_TIMEOUT, async { has_leader.await.and(cluster.leader().await) }).await {
         Ok(Ok(leader)) => {
-            buffered_stdout::notice("sequor", &format!("{full}; existing data can be read"));
+            buffered_stdout::print_notice("sequor", &format!("{full}; existing data can be read"));
             Ok(leader)
         }
         _ => Err(full),
@@ -267,22 +270,22 @@ async fn wait_until_readable(cluster: &Cluster, full: ClusterError) -> Result<Br
 }
 
 /// Returns the settings for all brokers from the flags and the environment.
-fn settings(args: &DevArgs) -> Result<PartialConfig, CliError> {
+fn shared_broker_settings(args: &DevArgs) -> Result<PartialConfig, CliError> {
     let mut flags = PartialConfig::default();
     for (key, value) in &args.set {
         flags
             .set(key, value)
-            .map_err(|reason| CliExitCode::Usage.because(format!("--set {key}: the value {reason}")))?;
+            .map_err(|reason| CliExitCode::Usage.with_message(format!("--set {key}: the value {reason}")))?;
     }
-    let is_shared = |name: &OsString| !PER_BROKER_KEYS.iter().any(|key| *name == *config::variable(key));
+    let is_shared = |name: &OsString| !PER_BROKER_KEYS.iter().any(|key| *name == *config::env_var_name(key));
     let environment =
         PartialConfig::from_environment(std::env::vars_os().filter(|(name, _)| is_shared(name)));
-    let invalid = |error| CliExitCode::Usage.because("cannot configure the brokers").caused_by(&error);
+    let invalid = |error| CliExitCode::Usage.with_message("cannot configure the brokers").caused_by(&error);
     Ok(flags.with_fallback(environment.map_err(invalid)?))
 }
 
-fn parse_shared_assignment(text: &str) -> Result<(String, String), String> {
-    let (key, value) = serve::parse_assignment(text)?;
+fn parse_shared_override(text: &str) -> Result<(String, String), String> {
+    let (key, value) = serve::parse_config_override(text)?;
     match PER_BROKER_KEYS.contains(&&*key) {
         true => Err(format!("`{key}` differs between the brokers: set it in their configuration files")),
         false => Ok((key, value)),
@@ -290,7 +293,7 @@ fn parse_shared_assignment(text: &str) -> Result<(String, String), String> {
 }
 
 /// Prints that the cluster is ready.
-fn announce(
+fn announce_ready(
     args: &DevArgs,
     global: &GlobalArgs,
     dir: &ClusterDir,
@@ -302,28 +305,28 @@ fn announce(
         OutputFormat::Table if io::stderr().is_terminal() => {
             let words = ReadyBanner {
                 dir: dir.path(),
-                context: &dir.context(),
+                context_path: &dir.context_path(),
                 brokers: dir.brokers(),
                 leader,
-                has_other_context: global.context.is_some(),
+                has_explicit_context: global.context.is_some(),
                 is_detached: args.detach,
-                program: &shell_quoting::program(),
+                program: &shell_quoting::program_invocation(),
             };
-            stderr::write(words.text());
+            stderr::write(words.render_text());
             Ok(())
         }
         OutputFormat::Table => {
-            stderr::write(headline(dir.brokers().len(), dir.path(), leader));
+            stderr::write(ready_headline(dir.brokers().len(), dir.path(), leader));
             Ok(())
         }
     }
 }
 
 /// Returns the first line of the text output.
-fn headline(brokers: usize, dir: &Path, leader: BrokerId) -> String {
+fn ready_headline(brokers: usize, dir: &Path, leader: BrokerId) -> String {
     format!(
         "{} in {}; broker {leader} is the leader\n",
-        plain_count(brokers as u64, "broker"),
+        format_plain_count(brokers as u64, "broker"),
         sanitize_path(dir)
     )
 }
@@ -356,7 +359,7 @@ struct BrokerJson {
     address: String,
 }
 
-fn json(
+fn ready_json(
     dir: &ClusterDir,
     leader: BrokerId,
     gateway: Option<&DevGateway>,
@@ -366,7 +369,7 @@ fn json(
     let ready = ReadyJson {
         ready: true,
         cluster: dir.cluster().to_string(),
-        context: dir.context().to_string_lossy().into_owned(),
+        context: dir.context_path().to_string_lossy().into_owned(),
         leader: leader.0,
         pid: std::process::id(),
         brokers: dir.brokers().iter().map(to_json).collect(),
@@ -381,11 +384,11 @@ fn json(
 /// The text printed on a terminal when the cluster is ready: its addresses, and commands to try.
 struct ReadyBanner<'a> {
     dir: &'a Path,
-    context: &'a Path,
+    context_path: &'a Path,
     brokers: &'a [(BrokerId, Address)],
     leader: BrokerId,
     /// Whether `--context` or `SEQUOR_CONTEXT` is set, so that commands would use another cluster.
-    has_other_context: bool,
+    has_explicit_context: bool,
     /// Whether the cluster runs in the background.
     is_detached: bool,
     /// The name or path by which to invoke this program.
@@ -393,22 +396,25 @@ struct ReadyBanner<'a> {
 }
 
 impl ReadyBanner<'_> {
-    fn text(&self) -> String {
-        let mut text = headline(self.brokers.len(), self.dir, self.leader) + "\n";
+    fn render_text(&self) -> String {
+        let mut text = ready_headline(self.brokers.len(), self.dir, self.leader) + "\n";
         for (id, address) in self.brokers {
             text += &format!("  broker {id}  {address}\n");
         }
-        text + &self.commands()
+        text + &self.suggested_commands()
     }
 
-    fn commands(&self) -> String {
+    fn suggested_commands(&self) -> String {
         // Other commands find the cluster automatically if it is in the default directory.
-        let is_default = context_file::is_dev(self.context);
-        let again =
-            if is_default { String::new() } else { format!(" --data {}", shell_quoting::quote(self.dir)) };
-        let context = match is_default && !self.has_other_context {
+        let is_default = context_file::is_dev_context(self.context_path);
+        let again = if is_default {
+            String::new()
+        } else {
+            format!(" --data {}", shell_quoting::quote_path(self.dir))
+        };
+        let context = match is_default && !self.has_explicit_context {
             true => String::new(),
-            false => format!(" --context {}", shell_quoting::quote(self.context)),
+            false => format!(" --context {}", shell_quoting::quote_path(self.context_path)),
         };
         let program = self.program;
         let (location, end) = match self.is_detached {
@@ -435,7 +441,9 @@ struct Spinner(ProgressBar);
 
 impl Spinner {
     fn start(what: &'static str) -> Self {
-        let bar = stderr::bar(None).with_style(ProgressStyle::default_spinner()).with_message(what);
+        let bar = stderr::terminal_progress_bar(None)
+            .with_style(ProgressStyle::default_spinner())
+            .with_message(what);
         if !bar.is_hidden() {
             bar.enable_steady_tick(SPINNER_TICK);
         }
@@ -462,14 +470,21 @@ mod tests {
     use super::*;
 
     /// Returns the commands that are suggested for a cluster in `dir`.
-    fn commands(dir: &str, has_other_context: bool) -> Vec<String> {
+    fn suggested_commands(dir: &str, has_explicit_context: bool) -> Vec<String> {
         let brokers = [(BrokerId(1), DEFAULT_LISTEN.into())];
-        let (dir, context) = (Path::new(dir), Path::new(dir).join("context.toml"));
-        let (context, leader, program) = (&*context, BrokerId(1), "sequor");
+        let (dir, context_path) = (Path::new(dir), Path::new(dir).join("context.toml"));
+        let (context_path, leader, program) = (&*context_path, BrokerId(1), "sequor");
         let is_detached = false;
-        let text =
-            ReadyBanner { dir, context, brokers: &brokers, leader, has_other_context, is_detached, program }
-                .text();
+        let text = ReadyBanner {
+            dir,
+            context_path,
+            brokers: &brokers,
+            leader,
+            has_explicit_context,
+            is_detached,
+            program,
+        }
+        .render_text();
         assert!(text.contains("\n  broker 1  127.0.0.1:7400\n"), "{text}");
         let commands = text.lines().filter_map(|line| line.strip_prefix("  "));
         commands.filter(|line| line.contains("sequor ")).map(str::to_owned).collect()
@@ -478,8 +493,8 @@ mod tests {
     #[test]
     fn default_directory_needs_no_flags_in_suggested_commands() {
         let usual = ["seq 1000 | sequor append --producer numbers", "sequor tail", "sequor dev"];
-        assert_eq!(commands("./sequor-dev", false), usual);
-        assert_eq!(commands("sequor-dev", false), usual);
+        assert_eq!(suggested_commands("./sequor-dev", false), usual);
+        assert_eq!(suggested_commands("sequor-dev", false), usual);
     }
 
     #[test]
@@ -489,8 +504,8 @@ mod tests {
             "sequor --context 'my dev/context.toml' tail",
             "sequor dev --data 'my dev'",
         ];
-        assert_eq!(commands("my dev", false), named);
-        let hidden = commands("./sequor-dev", true);
+        assert_eq!(suggested_commands("my dev", false), named);
+        let hidden = suggested_commands("./sequor-dev", true);
         assert_eq!(hidden[1..], ["sequor --context ./sequor-dev/context.toml tail", "sequor dev"]);
     }
 
@@ -499,9 +514,9 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let created = ClusterDir::create(&temp_dir.path().join("made"), &[DEFAULT_LISTEN]).unwrap();
         let message: serde_json::Value =
-            serde_json::from_str(&json(&created, BrokerId(1), None, None)).unwrap();
+            serde_json::from_str(&ready_json(&created, BrokerId(1), None, None)).unwrap();
         let expected = serde_json::json!({
-            "ready": true, "cluster": created.cluster().to_string(), "context": created.context(), "leader": 1,
+            "ready": true, "cluster": created.cluster().to_string(), "context": created.context_path(), "leader": 1,
             "pid": std::process::id(), "gateway": null,
             "brokers": [{ "id": 1, "address": "127.0.0.1:7400" }],
         });

@@ -29,21 +29,21 @@ pub(super) struct BatchedUdpSocket {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DatagramBatch {
     /// Total size in bytes.
-    pub(super) bytes: usize,
+    pub(super) total_bytes: usize,
     /// Size of each datagram in bytes, at least 1.
-    pub(super) stride: usize,
+    pub(super) datagram_bytes: usize,
     pub(super) from: SocketAddr,
 }
 
 /// Returns the number of datagrams in a batch of `bytes` bytes. An empty datagram counts as one.
-pub(super) fn datagrams(bytes: usize, stride: usize) -> u64 {
+pub(super) fn datagram_count(bytes: usize, stride: usize) -> u64 {
     bytes.div_ceil(stride).max(1) as u64
 }
 
 impl BatchedUdpSocket {
     /// Binds a socket with large buffers. Port 0 selects a free port.
     pub(super) fn bind(listen: SocketAddr) -> io::Result<Self> {
-        let socket = quic::socket(listen)?;
+        let socket = quic::bind_socket(listen)?;
         let state = UdpSocketState::new((&socket).into())?;
         Ok(Self { socket, state })
     }
@@ -66,35 +66,35 @@ impl BatchedUdpSocket {
     pub(super) fn receive(&self, buffer: &mut [u8]) -> io::Result<DatagramBatch> {
         let mut metas = [RecvMeta::default()];
         self.state.recv((&self.socket).into(), &mut [IoSliceMut::new(buffer)], &mut metas)?;
-        let [RecvMeta { addr: from, len: bytes, stride, .. }] = metas;
-        Ok(DatagramBatch { bytes, stride: stride.max(1), from })
+        let [RecvMeta { addr: from, len: total_bytes, stride, .. }] = metas;
+        Ok(DatagramBatch { total_bytes, datagram_bytes: stride.max(1), from })
     }
 
     /// Sends a batch, and returns the number of its datagrams that were sent.
     pub(super) fn send(&self, to: SocketAddr, bytes: &[u8], stride: usize) -> u64 {
         if bytes.is_empty() {
-            return self.send_at_once(to, bytes, stride);
+            return self.send_in_one_syscall(to, bytes, stride);
         }
         let at_once = self.state.max_gso_segments().min(SEND_BYTES_MAX / stride).max(1);
         bytes.chunks(at_once * stride).map(|chunk| self.send_with_fallback(to, chunk, stride)).sum()
     }
 
     fn send_with_fallback(&self, to: SocketAddr, bytes: &[u8], stride: usize) -> u64 {
-        let sent = self.send_at_once(to, bytes, stride);
+        let sent = self.send_in_one_syscall(to, bytes, stride);
         // A device without GSO support fails the first batch. Fall back to single datagrams.
         if sent > 0 || bytes.len() <= stride || self.state.max_gso_segments() > 1 {
             return sent;
         }
-        bytes.chunks(stride).map(|datagram| self.send_at_once(to, datagram, stride)).sum()
+        bytes.chunks(stride).map(|datagram| self.send_in_one_syscall(to, datagram, stride)).sum()
     }
 
     /// Sends a batch with one system call. Returns the number of datagrams sent: all, or 0 if the buffer is full or the
     /// destination is unreachable.
-    fn send_at_once(&self, to: SocketAddr, contents: &[u8], stride: usize) -> u64 {
+    fn send_in_one_syscall(&self, to: SocketAddr, contents: &[u8], stride: usize) -> u64 {
         let segment_size = (contents.len() > stride).then_some(stride);
         let transmit = Transmit { destination: to, ecn: None, contents, segment_size, src_ip: None };
         let sent = self.state.try_send((&self.socket).into(), &transmit);
-        sent.map_or(0, |()| datagrams(contents.len(), stride))
+        sent.map_or(0, |()| datagram_count(contents.len(), stride))
     }
 }
 

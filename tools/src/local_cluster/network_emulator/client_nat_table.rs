@@ -23,7 +23,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct ClientRoute {
     pub(super) socket: BatchedUdpSocket,
     /// Index of the proxy socket at the broker's advertised address.
-    pub(super) frontend: usize,
+    pub(super) frontend_index: usize,
     pub(super) client: SocketAddr,
     last_active: Instant,
 }
@@ -32,8 +32,8 @@ pub(super) struct ClientRoute {
 #[derive(Debug, Default)]
 pub(super) struct ClientRoutes {
     routes: HashMap<u64, ClientRoute>,
-    keys: HashMap<(usize, SocketAddr), u64>,
-    last_key: u64,
+    route_keys: HashMap<(usize, SocketAddr), u64>,
+    last_route_key: u64,
 }
 
 impl ClientRoutes {
@@ -44,7 +44,7 @@ impl ClientRoutes {
         front: usize,
         client: SocketAddr,
     ) -> io::Result<u64> {
-        if let Some(key) = self.keys.get(&(front, client)) {
+        if let Some(key) = self.route_keys.get(&(front, client)) {
             if let Some(route) = self.routes.get_mut(key) {
                 route.last_active = now;
             }
@@ -54,16 +54,16 @@ impl ClientRoutes {
             let idle = self.routes.iter().min_by_key(|(_, route)| route.last_active).map(|(key, _)| *key);
             idle.into_iter().for_each(|key| self.evict(key));
         }
-        self.last_key += 1;
+        self.last_route_key += 1;
         let route = ClientRoute {
             socket: BatchedUdpSocket::bind(ANY_PORT)?,
-            frontend: front,
+            frontend_index: front,
             client,
             last_active: now,
         };
-        self.routes.insert(self.last_key, route);
-        self.keys.insert((front, client), self.last_key);
-        Ok(self.last_key)
+        self.routes.insert(self.last_route_key, route);
+        self.route_keys.insert((front, client), self.last_route_key);
+        Ok(self.last_route_key)
     }
 
     pub(super) fn get(&self, key: u64) -> Option<&ClientRoute> {
@@ -78,7 +78,7 @@ impl ClientRoutes {
     }
 
     /// Returns the keys of all routes, in arbitrary order.
-    pub(super) fn keys(&self) -> impl Iterator<Item = u64> {
+    pub(super) fn route_keys(&self) -> impl Iterator<Item = u64> {
         self.routes.keys().copied()
     }
 
@@ -91,7 +91,7 @@ impl ClientRoutes {
 
     fn evict(&mut self, key: u64) {
         if let Some(route) = self.routes.remove(&key) {
-            self.keys.remove(&(route.frontend, route.client));
+            self.route_keys.remove(&(route.frontend_index, route.client));
         }
     }
 }
@@ -109,7 +109,7 @@ mod tests {
         assert_ne!(routes.get_or_create(now, 1, client).unwrap(), key, "each broker gets a separate route");
         assert_eq!(routes.get_or_create(now + IDLE_TIMEOUT, 0, client).unwrap(), key);
         routes.evict_idle(now + IDLE_TIMEOUT + Duration::from_secs(1));
-        assert_eq!(routes.keys().collect::<Vec<_>>(), [key]);
+        assert_eq!(routes.route_keys().collect::<Vec<_>>(), [key]);
     }
 
     #[test]
@@ -121,6 +121,6 @@ mod tests {
         for at in 1..=ROUTES_MAX {
             routes.get_or_create(now + Duration::from_secs(1), 0, client(at)).unwrap();
         }
-        assert!(routes.get(first).is_none() && routes.keys().count() == ROUTES_MAX);
+        assert!(routes.get(first).is_none() && routes.route_keys().count() == ROUTES_MAX);
     }
 }

@@ -10,43 +10,43 @@ use std::{
 #[derive(Debug)]
 pub(super) struct DelayLine<T> {
     heap: BinaryHeap<DelayedItem<T>>,
-    count: u64,
+    pushed_count: u64,
 }
 
 #[derive(Debug)]
 struct DelayedItem<T> {
-    due: Instant,
-    number: u64,
+    due_at: Instant,
+    insertion_order: u64,
     item: T,
 }
 
 impl<T> DelayLine<T> {
     pub(super) fn new() -> Self {
-        Self { heap: BinaryHeap::new(), count: 0 }
+        Self { heap: BinaryHeap::new(), pushed_count: 0 }
     }
 
-    /// Queues an item for delivery at `due`.
-    pub(super) fn push(&mut self, due: Instant, item: T) {
-        self.count += 1;
-        self.heap.push(DelayedItem { due, number: self.count, item });
+    /// Queues an item for delivery at `due_at`.
+    pub(super) fn push(&mut self, due_at: Instant, item: T) {
+        self.pushed_count += 1;
+        self.heap.push(DelayedItem { due_at, insertion_order: self.pushed_count, item });
     }
 
     /// Removes and returns the next item whose delivery time has come.
-    pub(super) fn pop(&mut self, now: Instant) -> Option<T> {
-        self.heap.peek().filter(|first| first.due <= now)?;
+    pub(super) fn pop_due(&mut self, now: Instant) -> Option<T> {
+        self.heap.peek().filter(|first| first.due_at <= now)?;
         self.heap.pop().map(|first| first.item)
     }
 
     /// Returns the time until the next item is due, or `None` if the queue is empty.
     pub(super) fn time_until_next(&self, now: Instant) -> Option<Duration> {
-        self.heap.peek().map(|first| first.due.saturating_duration_since(now))
+        self.heap.peek().map(|first| first.due_at.saturating_duration_since(now))
     }
 }
 
 // `BinaryHeap` is a max-heap, so reverse the order to pop the earliest item first.
 impl<T> Ord for DelayedItem<T> {
     fn cmp(&self, other: &Self) -> Ordering {
-        (other.due, other.number).cmp(&(self.due, self.number))
+        (other.due_at, other.insertion_order).cmp(&(self.due_at, self.insertion_order))
     }
 }
 
@@ -77,9 +77,12 @@ mod tests {
             line.push(at(ms), item);
         }
         assert_eq!(line.time_until_next(now), Some(Duration::from_millis(2)));
-        assert_eq!(line.pop(at(1)), None);
-        let out: String = std::iter::from_fn(|| line.pop(at(3))).collect();
+        assert_eq!(line.pop_due(at(1)), None);
+        let out: String = std::iter::from_fn(|| line.pop_due(at(3))).collect();
         assert_eq!(out, "abc");
-        assert_eq!((line.pop(at(9)), line.pop(at(9)), line.time_until_next(now)), (Some('d'), None, None));
+        assert_eq!(
+            (line.pop_due(at(9)), line.pop_due(at(9)), line.time_until_next(now)),
+            (Some('d'), None, None)
+        );
     }
 }

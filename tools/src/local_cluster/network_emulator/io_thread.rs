@@ -25,7 +25,7 @@ use serde::Serialize;
 
 use super::{
     LinkConditions,
-    batched_udp_socket::{BatchedUdpSocket, DatagramBatch, datagrams},
+    batched_udp_socket::{BatchedUdpSocket, DatagramBatch, datagram_count},
     client_nat_table::ClientRoutes,
     delay_queue::DelayLine,
     link::{DropReason, LinkDirectionState, LinkEnd, LinkEndpoints},
@@ -64,7 +64,7 @@ pub struct TrafficStats {
 pub(super) struct ProxySharedState {
     conditions: Mutex<BTreeMap<LinkEndpoints, LinkConditions>>,
     pub(super) traffic: Mutex<TrafficStats>,
-    pub(super) stop: AtomicBool,
+    pub(super) should_stop: AtomicBool,
 }
 
 impl ProxySharedState {
@@ -78,14 +78,14 @@ impl ProxySharedState {
 #[derive(Debug)]
 pub(super) struct BrokerProxySocket {
     id: BrokerId,
-    broker: SocketAddr,
+    broker_address: SocketAddr,
     socket: BatchedUdpSocket,
 }
 
 impl BrokerProxySocket {
     /// Binds a broker's frontend socket to `listen`. Port 0 selects a free port.
-    pub(super) fn bind(id: BrokerId, listen: SocketAddr, broker: SocketAddr) -> io::Result<Self> {
-        Ok(Self { id, broker, socket: BatchedUdpSocket::bind(listen)? })
+    pub(super) fn bind(id: BrokerId, listen: SocketAddr, broker_address: SocketAddr) -> io::Result<Self> {
+        Ok(Self { id, broker_address, socket: BatchedUdpSocket::bind(listen)? })
     }
 
     /// Returns the local address of the frontend socket.
@@ -112,14 +112,14 @@ struct Packet<B = Box<[u8]>> {
     to: SocketAddr,
     bytes: B,
     /// Size in bytes of each datagram except the last.
-    stride: usize,
+    datagram_bytes: usize,
 }
 
 impl Packet<&[u8]> {
     /// Returns a copy that owns its bytes.
     fn to_owned_packet(&self) -> Packet {
-        let Self { route, socket_id, to, bytes, stride } = *self;
-        Packet { route, socket_id, to, bytes: bytes.into(), stride }
+        let Self { route, socket_id, to, bytes, datagram_bytes } = *self;
+        Packet { route, socket_id, to, bytes: bytes.into(), datagram_bytes }
     }
 }
 
@@ -128,7 +128,7 @@ impl Packet<&[u8]> {
 pub(super) struct IoThread {
     frontends: Vec<BrokerProxySocket>,
     /// Maps a broker's listen address to the index of its frontend socket.
-    brokers: HashMap<SocketAddr, usize>,
+    frontend_by_broker_address: HashMap<SocketAddr, usize>,
     client_routes: ClientRoutes,
     links: BTreeMap<LinkEndpoints, LinkDirectionState>,
     delay_line: DelayLine<Packet>,
@@ -141,7 +141,10 @@ pub(super) struct IoThread {
 impl IoThread {
     pub(super) fn new(fronts: Vec<BrokerProxySocket>, shared: Arc<ProxySharedState>, seed: u64) -> Self {
         Self {
-            brokers: (0..).zip(&fronts).map(|(at, front)| (front.broker, at)).collect(),
+            frontend_by_broker_address: (0..)
+                .zip(&fronts)
+                .map(|(at, front)| (front.broker_address, at))
+                .collect(),
             frontends: fronts,
             client_routes: ClientRoutes::default(),
             links: BTreeMap::new(),
@@ -158,12 +161,12 @@ impl IoThread {
         // If this fails, the default timer slack of 50 microseconds applies.
         let _coarser = set_current_timer_slack(NonZeroU64::new(TIMER_SLACK_NS));
         let mut buffer = vec![0; RECV_BUFFER_BYTES];
-        while !self.shared.stop.load(Ordering::Relaxed) {
+        while !self.shared.should_stop.load(Ordering::Relaxed) {
             for socket_id in self.poll_readable() {
                 self.drain_socket(socket_id, &mut buffer);
             }
             let now = Instant::now();
-            while let Some(packet) = self.delay_line.pop(now) {
+            while let Some(packet) = self.delay_line.pop_due(now) {
                 self.deliver(&packet);
             }
             if now >= self.next_eviction {
@@ -177,7 +180,8 @@ impl IoThread {
     /// Sleeps until a socket is readable or a datagram is due. Returns the readable sockets.
     fn poll_readable(&self) -> Vec<SocketId> {
         let fronts = (0..self.frontends.len()).map(SocketId::Frontend);
-        let socket_ids: Vec<_> = fronts.chain(self.client_routes.keys().map(SocketId::ClientRoute)).collect();
+        let socket_ids: Vec<_> =
+            fronts.chain(self.client_routes.route_keys().map(SocketId::ClientRoute)).collect();
         let sockets = socket_ids.iter().filter_map(|socket_id| self.socket(*socket_id));
         let mut fds: Vec<_> = sockets.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
         let sleep =
@@ -204,13 +208,13 @@ impl IoThread {
         while taken < BURST_MAX {
             // A receive error means that no datagram is left, or reports the failure of an earlier send.
             let Some(Ok(batch)) = self.socket(socket_id).map(|socket| socket.receive(buffer)) else { return };
-            let DatagramBatch { bytes, stride, from } = batch;
-            let count = datagrams(bytes, stride);
+            let DatagramBatch { total_bytes, datagram_bytes, from } = batch;
+            let count = datagram_count(total_bytes, datagram_bytes);
             taken += count;
             self.traffic.received += count;
             let now = Instant::now();
             if let Some((route, socket_id, to)) = self.resolve_route(now, socket_id, from) {
-                self.forward(now, route, socket_id, to, &buffer[..bytes], stride);
+                self.forward(now, route, socket_id, to, &buffer[..total_bytes], datagram_bytes);
             }
         }
     }
@@ -224,8 +228,9 @@ impl IoThread {
     ) -> Option<(LinkEndpoints, SocketId, SocketAddr)> {
         match socket_id {
             SocketId::Frontend(at) => {
-                let (to, broker) = (LinkEnd::Broker(self.frontends[at].id), self.frontends[at].broker);
-                if let Some(peer) = self.brokers.get(&from) {
+                let (to, broker) =
+                    (LinkEnd::Broker(self.frontends[at].id), self.frontends[at].broker_address);
+                if let Some(peer) = self.frontend_by_broker_address.get(&from) {
                     let from = LinkEnd::Broker(self.frontends[*peer].id);
                     return Some((LinkEndpoints { from, to }, SocketId::Frontend(*peer), broker));
                 }
@@ -236,11 +241,11 @@ impl IoThread {
             SocketId::ClientRoute(key) => {
                 self.client_routes.touch(key, now);
                 let client_route = self.client_routes.get(key)?;
-                let front = &self.frontends[client_route.frontend];
+                let front = &self.frontends[client_route.frontend_index];
                 let route = LinkEndpoints { from: LinkEnd::Broker(front.id), to: LinkEnd::Clients };
-                (from == front.broker).then_some((
+                (from == front.broker_address).then_some((
                     route,
-                    SocketId::Frontend(client_route.frontend),
+                    SocketId::Frontend(client_route.frontend_index),
                     client_route.client,
                 ))
             }
@@ -255,31 +260,39 @@ impl IoThread {
         socket_id: SocketId,
         to: SocketAddr,
         bytes: &[u8],
-        stride: usize,
+        datagram_bytes: usize,
     ) {
         let conditions: LinkConditions = self.shared.conditions().get(&route).copied().unwrap_or_default();
-        let chunk_bytes = if conditions.is_deterministic() { bytes.len() } else { stride };
+        let chunk_bytes = if conditions.is_deterministic() { bytes.len() } else { datagram_bytes };
         if bytes.is_empty() {
-            return self.accept(now, &conditions, &Packet { route, socket_id, to, bytes, stride });
+            return self.apply_link_conditions(
+                now,
+                &conditions,
+                &Packet { route, socket_id, to, bytes, datagram_bytes },
+            );
         }
         for bytes in bytes.chunks(chunk_bytes) {
-            self.accept(now, &conditions, &Packet { route, socket_id, to, bytes, stride });
+            self.apply_link_conditions(
+                now,
+                &conditions,
+                &Packet { route, socket_id, to, bytes, datagram_bytes },
+            );
         }
     }
 
     /// Applies the link's conditions to a packet, then drops it, queues it, or sends it immediately.
-    fn accept(&mut self, now: Instant, conditions: &LinkConditions, packet: &Packet<&[u8]>) {
-        let Packet { route, bytes, stride, .. } = *packet;
+    fn apply_link_conditions(&mut self, now: Instant, conditions: &LinkConditions, packet: &Packet<&[u8]>) {
+        let Packet { route, bytes, datagram_bytes, .. } = *packet;
         let link = self.links.entry(route).or_insert_with(|| LinkDirectionState::new(self.seed, route));
-        let count = datagrams(bytes.len(), stride);
-        let delivery = match link.accept(now, bytes.len(), conditions) {
+        let count = datagram_count(bytes.len(), datagram_bytes);
+        let delivery = match link.schedule_delivery(now, bytes.len(), conditions) {
             Ok(delivery) => delivery,
             Err(DropReason::Lost) => return self.traffic.lost += count,
             Err(DropReason::Overflowed) => return self.traffic.overflowed += count,
         };
-        self.traffic.reordered += u64::from(delivery.reordered);
-        self.traffic.duplicated += u64::from(delivery.duplicate_due.is_some());
-        for due in [Some(delivery.due), delivery.duplicate_due].into_iter().flatten() {
+        self.traffic.reordered += u64::from(delivery.is_reordered);
+        self.traffic.duplicated += u64::from(delivery.duplicate_due_at.is_some());
+        for due in [Some(delivery.due_at), delivery.duplicate_due_at].into_iter().flatten() {
             if due <= now {
                 self.send(packet);
             } else {
@@ -295,13 +308,13 @@ impl IoThread {
     }
 
     fn send(&mut self, packet: &Packet<impl AsRef<[u8]>>) {
-        let Packet { socket_id, to, stride, .. } = *packet;
+        let Packet { socket_id, to, datagram_bytes, .. } = *packet;
         let bytes = packet.bytes.as_ref();
         // If the client's route was evicted, the packet is dropped.
-        let sent = self.socket(socket_id).map_or(0, |socket| socket.send(to, bytes, stride));
+        let sent = self.socket(socket_id).map_or(0, |socket| socket.send(to, bytes, datagram_bytes));
         self.traffic.forwarded += sent;
         // The socket buffer is full or the destination is unreachable, so the datagram is lost, as in any network.
-        self.traffic.overflowed += datagrams(bytes.len(), stride) - sent;
+        self.traffic.overflowed += datagram_count(bytes.len(), datagram_bytes) - sent;
     }
 }
 
@@ -315,7 +328,7 @@ mod tests {
     struct TestNetwork {
         brokers: [UdpSocket; 2],
         client: UdpSocket,
-        relay: UdpProxy,
+        proxy: UdpProxy,
     }
 
     impl TestNetwork {
@@ -327,11 +340,11 @@ mod tests {
             };
             let (brokers, client) = ([bind(), bind()], bind());
             let addresses = [brokers[0].local_addr().unwrap(), brokers[1].local_addr().unwrap()];
-            Self { brokers, client, relay: UdpProxy::start(&addresses, 1).unwrap() }
+            Self { brokers, client, proxy: UdpProxy::start(&addresses, 1).unwrap() }
         }
 
-        fn front(&self, at: usize) -> SocketAddr {
-            self.relay.frontends()[at]
+        fn frontend_address(&self, at: usize) -> SocketAddr {
+            self.proxy.frontends()[at]
         }
     }
 
@@ -358,37 +371,37 @@ mod tests {
     #[test]
     fn brokers_see_each_other_at_their_fronts() {
         let network = TestNetwork::new();
-        network.brokers[0].send_to(b"one to two", network.front(1)).unwrap();
-        assert_eq!(receive(&network.brokers[1]), (b"one to two".to_vec(), network.front(0)));
-        network.brokers[1].send_to(b"and back", network.front(0)).unwrap();
-        assert_eq!(receive(&network.brokers[0]), (b"and back".to_vec(), network.front(1)));
+        network.brokers[0].send_to(b"one to two", network.frontend_address(1)).unwrap();
+        assert_eq!(receive(&network.brokers[1]), (b"one to two".to_vec(), network.frontend_address(0)));
+        network.brokers[1].send_to(b"and back", network.frontend_address(0)).unwrap();
+        assert_eq!(receive(&network.brokers[0]), (b"and back".to_vec(), network.frontend_address(1)));
     }
 
     #[test]
     fn client_receives_responses_from_the_front_it_sent_to() {
         let network = TestNetwork::new();
-        network.client.send_to(b"ask", network.front(1)).unwrap();
+        network.client.send_to(b"ask", network.frontend_address(1)).unwrap();
         let (request, route_address) = receive(&network.brokers[1]);
         assert_eq!(request, b"ask");
         assert_ne!(route_address, network.client.local_addr().unwrap());
         network.brokers[1].send_to(b"answer", route_address).unwrap();
-        assert_eq!(receive(&network.client), (b"answer".to_vec(), network.front(1)));
-        network.client.send_to(b"more", network.front(1)).unwrap();
+        assert_eq!(receive(&network.client), (b"answer".to_vec(), network.frontend_address(1)));
+        network.client.send_to(b"more", network.frontend_address(1)).unwrap();
         assert_eq!(receive(&network.brokers[1]).1, route_address, "the same client keeps its route");
     }
 
     #[test]
     fn cut_affects_only_one_direction() {
         let network = TestNetwork::new();
-        network.relay.set(ONE, TWO, LinkConditions::CUT);
-        network.brokers[0].send_to(b"lost", network.front(1)).unwrap();
-        while network.relay.traffic().lost == 0 {
+        network.proxy.set_link_conditions(ONE, TWO, LinkConditions::CUT);
+        network.brokers[0].send_to(b"lost", network.frontend_address(1)).unwrap();
+        while network.proxy.traffic().lost == 0 {
             std::thread::yield_now();
         }
-        network.brokers[1].send_to(b"heard", network.front(0)).unwrap();
+        network.brokers[1].send_to(b"heard", network.frontend_address(0)).unwrap();
         assert_eq!(receive(&network.brokers[0]).0, b"heard");
-        network.relay.heal();
-        network.brokers[0].send_to(b"healed", network.front(1)).unwrap();
+        network.proxy.clear_link_faults();
+        network.brokers[0].send_to(b"healed", network.frontend_address(1)).unwrap();
         assert_eq!(receive(&network.brokers[1]).0, b"healed");
     }
 
@@ -396,12 +409,16 @@ mod tests {
     fn delayed_datagrams_arrive_in_order_and_never_early() {
         let network = TestNetwork::new();
         let delay = Duration::from_micros(2_500);
-        network.relay.set_all(LinkConditions { delay, jitter: delay, ..LinkConditions::default() });
+        network.proxy.set_all_link_conditions(LinkConditions {
+            delay,
+            jitter: delay,
+            ..LinkConditions::default()
+        });
         let mut took = Vec::new();
         for round in 0..50_u8 {
             let start = Instant::now();
             for part in 0..3 {
-                network.brokers[0].send_to(&[round, part], network.front(1)).unwrap();
+                network.brokers[0].send_to(&[round, part], network.frontend_address(1)).unwrap();
             }
             for part in 0..3 {
                 assert_eq!(receive(&network.brokers[1]).0, [round, part]);
@@ -420,10 +437,10 @@ mod tests {
     fn print_added_latency() {
         for delay in [Duration::ZERO, Duration::from_micros(500), Duration::from_millis(5)] {
             let network = TestNetwork::new();
-            network.relay.set_all(LinkConditions { delay, ..LinkConditions::default() });
+            network.proxy.set_all_link_conditions(LinkConditions { delay, ..LinkConditions::default() });
             let measure = |_| {
                 let start = Instant::now();
-                network.brokers[0].send_to(b"ping", network.front(1)).unwrap();
+                network.brokers[0].send_to(b"ping", network.frontend_address(1)).unwrap();
                 receive(&network.brokers[1]);
                 start.elapsed()
             };
@@ -444,11 +461,13 @@ mod tests {
         const AHEAD: usize = 1;
         for delay in [Duration::ZERO, Duration::from_micros(100)] {
             let network = TestNetwork::new();
-            network.relay.set_all(LinkConditions { delay, ..LinkConditions::default() });
+            network.proxy.set_all_link_conditions(LinkConditions { delay, ..LinkConditions::default() });
             let datagram = [7; DATAGRAM_BYTES];
             let mut buffer = [0; DATAGRAM_BYTES + 1];
             let send = || {
-                (0..BURST).for_each(|_| _ = network.brokers[0].send_to(&datagram, network.front(1)).unwrap());
+                (0..BURST).for_each(|_| {
+                    _ = network.brokers[0].send_to(&datagram, network.frontend_address(1)).unwrap();
+                });
             };
             let start = Instant::now();
             // Keep some bursts in flight, as a connection would, but never more than the socket buffers hold.
@@ -467,7 +486,7 @@ mod tests {
     /// Waits until `datagrams` datagrams have been handled since `before`, and returns the change in the counters.
     fn wait_for_traffic(network: &TestNetwork, before: TrafficStats, datagrams: u64) -> TrafficStats {
         loop {
-            let now = network.relay.traffic();
+            let now = network.proxy.traffic();
             let passed = TrafficStats {
                 received: now.received - before.received,
                 forwarded: now.forwarded - before.forwarded,
@@ -496,10 +515,10 @@ mod tests {
         let batches =
             [(&b"one  two  three"[..], 5), (b"one  two  four", 5), (&many, 100), (&largest, 65_507)];
         for conditions in [LinkConditions::default(), slow] {
-            network.relay.set_all(conditions);
+            network.proxy.set_all_link_conditions(conditions);
             for (bytes, stride) in batches {
-                let (count, before) = (datagrams(bytes.len(), stride), network.relay.traffic());
-                assert_eq!(gso_socket().send(network.front(1), bytes, stride), count);
+                let (count, before) = (datagram_count(bytes.len(), stride), network.proxy.traffic());
+                assert_eq!(gso_socket().send(network.frontend_address(1), bytes, stride), count);
                 for datagram in bytes.chunks(stride) {
                     assert!(
                         receive(&network.brokers[1]).0 == datagram,
@@ -529,7 +548,7 @@ mod tests {
                 assert!(start.elapsed() < Duration::from_secs(10), "nothing arrives");
                 std::thread::yield_now();
             };
-            assert_eq!((batch.bytes, batch.stride), (15, 5));
+            assert_eq!((batch.total_bytes, batch.datagram_bytes), (15, 5));
         }
     }
 
@@ -538,9 +557,9 @@ mod tests {
         let network = TestNetwork::new();
         let batch = vec![7; 64];
         let send_with = |conditions| {
-            let before = network.relay.traffic();
-            network.relay.set_all(conditions);
-            gso_socket().send(network.front(1), &batch, 1);
+            let before = network.proxy.traffic();
+            network.proxy.set_all_link_conditions(conditions);
+            gso_socket().send(network.frontend_address(1), &batch, 1);
             wait_for_traffic(&network, before, if conditions.duplicated > 0 { 128 } else { 64 })
         };
         let doubled = send_with(LinkConditions { duplicated: 1000, ..LinkConditions::default() });
@@ -554,8 +573,8 @@ mod tests {
     #[test]
     fn empty_datagram_is_forwarded() {
         let network = TestNetwork::new();
-        network.brokers[0].send_to(b"", network.front(1)).unwrap();
-        assert_eq!(receive(&network.brokers[1]), (Vec::new(), network.front(0)));
+        network.brokers[0].send_to(b"", network.frontend_address(1)).unwrap();
+        assert_eq!(receive(&network.brokers[1]), (Vec::new(), network.frontend_address(0)));
     }
 
     #[test]
@@ -567,15 +586,15 @@ mod tests {
             reorder_delay: Duration::from_millis(1),
             ..LinkConditions::default()
         };
-        network.relay.set(ONE, TWO, bad);
+        network.proxy.set_link_conditions(ONE, TWO, bad);
         for number in 0..200_u8 {
-            network.brokers[0].send_to(&[number], network.front(1)).unwrap();
+            network.brokers[0].send_to(&[number], network.frontend_address(1)).unwrap();
         }
-        while network.relay.traffic().received < 200 {
+        while network.proxy.traffic().received < 200 {
             std::thread::yield_now();
         }
-        network.relay.heal();
-        network.brokers[0].send_to(b"end", network.front(1)).unwrap();
+        network.proxy.clear_link_faults();
+        network.brokers[0].send_to(b"end", network.frontend_address(1)).unwrap();
         let mut seen = [0; 200];
         let mut arrived = 0;
         let traffic = loop {
@@ -584,7 +603,7 @@ mod tests {
                 seen[usize::from(bytes[0])] += 1;
             }
             arrived += 1;
-            let traffic = network.relay.traffic();
+            let traffic = network.proxy.traffic();
             if arrived == 201 - traffic.lost + traffic.duplicated {
                 break traffic;
             }

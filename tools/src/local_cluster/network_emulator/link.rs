@@ -36,7 +36,7 @@ pub(super) struct LinkEndpoints {
 
 impl LinkEndpoints {
     /// Returns a number that is unique to this route, which selects its random stream.
-    fn rng_stream(self) -> u64 {
+    fn rng_stream_id(self) -> u64 {
         let end = |end| match end {
             LinkEnd::Clients => 0,
             LinkEnd::Broker(id) => id.0,
@@ -48,11 +48,11 @@ impl LinkEndpoints {
 /// When a datagram is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DeliverySchedule {
-    pub(super) due: Instant,
+    pub(super) due_at: Instant,
     /// When a duplicate is delivered, if there is one.
-    pub(super) duplicate_due: Option<Instant>,
+    pub(super) duplicate_due_at: Option<Instant>,
     /// Whether later datagrams may overtake this one.
-    pub(super) reordered: bool,
+    pub(super) is_reordered: bool,
 }
 
 /// Why a datagram is dropped.
@@ -69,20 +69,20 @@ pub(super) enum DropReason {
 pub(super) struct LinkDirectionState {
     rng: ChaCha8Rng,
     /// The delivery time of the last datagram that was not reordered.
-    last_due: Option<Instant>,
+    last_in_order_due_at: Option<Instant>,
     /// Number of bytes in flight.
-    bytes: usize,
+    bytes_in_flight: usize,
 }
 
 impl LinkDirectionState {
     pub(super) fn new(seed: u64, route: LinkEndpoints) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        rng.set_stream(route.rng_stream());
-        Self { rng, last_due: None, bytes: 0 }
+        rng.set_stream(route.rng_stream_id());
+        Self { rng, last_in_order_due_at: None, bytes_in_flight: 0 }
     }
 
     /// Decides the delivery of a datagram of `bytes` bytes that enters the link.
-    pub(super) fn accept(
+    pub(super) fn schedule_delivery(
         &mut self,
         now: Instant,
         bytes: usize,
@@ -95,28 +95,28 @@ impl LinkDirectionState {
         if conditions.cut || draws[0] < conditions.lost {
             return Err(DropReason::Lost);
         }
-        if self.bytes + bytes > IN_FLIGHT_BYTES_MAX {
+        if self.bytes_in_flight + bytes > IN_FLIGHT_BYTES_MAX {
             return Err(DropReason::Overflowed);
         }
         let jitter = conditions.jitter.mul_f64(f64::from(jitter_draw) / f64::from(u32::MAX));
-        let in_order = (now + conditions.delay + jitter).max(self.last_due.unwrap_or(now));
-        let reordered = draws[2] < conditions.reordered;
-        let due = match reordered {
+        let in_order = (now + conditions.delay + jitter).max(self.last_in_order_due_at.unwrap_or(now));
+        let is_reordered = draws[2] < conditions.reordered;
+        let due_at = match is_reordered {
             true => in_order + conditions.reorder_delay,
-            false => *self.last_due.insert(in_order),
+            false => *self.last_in_order_due_at.insert(in_order),
         };
-        let duplicate_due = (draws[1] < conditions.duplicated).then(|| due + conditions.reorder_delay);
-        Ok(DeliverySchedule { due, duplicate_due, reordered })
+        let duplicate_due_at = (draws[1] < conditions.duplicated).then(|| due_at + conditions.reorder_delay);
+        Ok(DeliverySchedule { due_at, duplicate_due_at, is_reordered })
     }
 
     /// Accounts for a datagram that was queued.
     pub(super) fn on_queued(&mut self, bytes: usize) {
-        self.bytes += bytes;
+        self.bytes_in_flight += bytes;
     }
 
     /// Accounts for a queued datagram that was delivered.
     pub(super) fn on_delivered(&mut self, bytes: usize) {
-        self.bytes -= bytes;
+        self.bytes_in_flight -= bytes;
     }
 }
 
@@ -136,19 +136,22 @@ mod tests {
     }
 
     /// Sends 100 datagrams, one per millisecond, and returns the result for each.
-    fn send_hundred(
+    fn send_hundred_datagrams(
         link: &mut LinkDirectionState,
         now: Instant,
         conditions: &LinkConditions,
     ) -> Vec<Result<DeliverySchedule, DropReason>> {
-        (0..100).map(|at| link.accept(now + MS * at, 100, conditions)).collect()
+        (0..100).map(|at| link.schedule_delivery(now + MS * at, 100, conditions)).collect()
     }
 
     #[test]
     fn default_link_delivers_immediately() {
         let now = Instant::now();
-        let delivery = link(1, 1).accept(now, 100, &LinkConditions::default());
-        assert_eq!(delivery, Ok(DeliverySchedule { due: now, duplicate_due: None, reordered: false }));
+        let delivery = link(1, 1).schedule_delivery(now, 100, &LinkConditions::default());
+        assert_eq!(
+            delivery,
+            Ok(DeliverySchedule { due_at: now, duplicate_due_at: None, is_reordered: false })
+        );
     }
 
     #[test]
@@ -162,13 +165,13 @@ mod tests {
             jitter: MS * 9,
             ..LinkConditions::default()
         };
-        let first = send_hundred(&mut link(7, 1), now, &bad);
-        assert_eq!(first, send_hundred(&mut link(7, 1), now, &bad));
-        assert_ne!(first, send_hundred(&mut link(8, 1), now, &bad));
-        assert_ne!(first, send_hundred(&mut link(7, 2), now, &bad));
+        let first = send_hundred_datagrams(&mut link(7, 1), now, &bad);
+        assert_eq!(first, send_hundred_datagrams(&mut link(7, 1), now, &bad));
+        assert_ne!(first, send_hundred_datagrams(&mut link(8, 1), now, &bad));
+        assert_ne!(first, send_hundred_datagrams(&mut link(7, 2), now, &bad));
         let lost = first.iter().filter(|result| **result == Err(DropReason::Lost)).count();
-        let doubled = first.iter().flatten().filter(|delivery| delivery.duplicate_due.is_some()).count();
-        let reordered = first.iter().flatten().filter(|delivery| delivery.reordered).count();
+        let doubled = first.iter().flatten().filter(|delivery| delivery.duplicate_due_at.is_some()).count();
+        let reordered = first.iter().flatten().filter(|delivery| delivery.is_reordered).count();
         assert!(
             [lost, doubled, reordered].iter().all(|count| (5..50).contains(count)),
             "{lost} {doubled} {reordered}"
@@ -179,8 +182,10 @@ mod tests {
     fn jitter_preserves_order_and_minimum_delay() {
         let now = Instant::now();
         let slow = LinkConditions { delay: MS * 20, jitter: MS * 10, ..LinkConditions::default() };
-        let dues: Vec<_> =
-            send_hundred(&mut link(3, 1), now, &slow).into_iter().map(|result| result.unwrap().due).collect();
+        let dues: Vec<_> = send_hundred_datagrams(&mut link(3, 1), now, &slow)
+            .into_iter()
+            .map(|result| result.unwrap().due_at)
+            .collect();
         assert!(dues.is_sorted());
         assert!((0..).zip(&dues).all(|(at, due)| (MS * 20..MS * 31).contains(&(*due - (now + MS * at)))));
     }
@@ -190,19 +195,19 @@ mod tests {
         let now = Instant::now();
         let mut link = link(3, 1);
         let all = LinkConditions { reordered: 1000, reorder_delay: MS * 10, ..LinkConditions::default() };
-        let late = link.accept(now, 1, &all).unwrap();
-        let next = link.accept(now + MS, 1, &LinkConditions::default()).unwrap();
-        assert!(late.reordered && late.due > next.due);
+        let late = link.schedule_delivery(now, 1, &all).unwrap();
+        let next = link.schedule_delivery(now + MS, 1, &LinkConditions::default()).unwrap();
+        assert!(late.is_reordered && late.due_at > next.due_at);
     }
 
     #[test]
     fn cut_or_full_link_drops_datagrams() {
         let now = Instant::now();
         let mut link = link(1, 1);
-        assert_eq!(link.accept(now, 1, &LinkConditions::CUT), Err(DropReason::Lost));
+        assert_eq!(link.schedule_delivery(now, 1, &LinkConditions::CUT), Err(DropReason::Lost));
         link.on_queued(IN_FLIGHT_BYTES_MAX);
-        assert_eq!(link.accept(now, 1, &LinkConditions::default()), Err(DropReason::Overflowed));
+        assert_eq!(link.schedule_delivery(now, 1, &LinkConditions::default()), Err(DropReason::Overflowed));
         link.on_delivered(1);
-        assert!(link.accept(now, 1, &LinkConditions::default()).is_ok());
+        assert!(link.schedule_delivery(now, 1, &LinkConditions::default()).is_ok());
     }
 }

@@ -39,7 +39,7 @@ use std::{
     thread,
 };
 
-use sequor_cli_common::exit_codes::{CliError, cannot};
+use sequor_cli_common::exit_codes::{CliError, cannot_error};
 use sequor_client::protocol::BrokerId;
 
 use self::{
@@ -49,8 +49,8 @@ use self::{
 };
 pub use self::{io_thread::TrafficStats, link::LinkEnd, link_conditions::LinkConditions};
 
-fn cannot_listen(address: SocketAddr) -> impl FnOnce(io::Error) -> CliError {
-    move |error| cannot(format_args!("listen on {address} as a UDP proxy"))(error)
+fn listen_error(address: SocketAddr) -> impl FnOnce(io::Error) -> CliError {
+    move |error| cannot_error(format_args!("listen on {address} as a UDP proxy"))(error)
 }
 
 /// A running UDP proxy that injects network delays and faults. It stops when dropped.
@@ -81,7 +81,7 @@ impl UdpProxy {
         let shared = Arc::new(ProxySharedState::default());
         let ids = (1..).map(BrokerId);
         let fronts = ids.zip(links).map(|(id, (front, broker))| {
-            BrokerProxySocket::bind(id, *front, *broker).map_err(cannot_listen(*front))
+            BrokerProxySocket::bind(id, *front, *broker).map_err(listen_error(*front))
         });
         let fronts = fronts.collect::<Result<Vec<_>, _>>()?;
         let addresses = fronts.iter().map(BrokerProxySocket::address).collect::<io::Result<Vec<_>>>()?;
@@ -96,12 +96,12 @@ impl UdpProxy {
     }
 
     /// Sets the delay and faults of the link from `from` to `to`, for datagrams that are received from now on.
-    pub fn set(&self, from: LinkEnd, to: LinkEnd, conditions: LinkConditions) {
+    pub fn set_link_conditions(&self, from: LinkEnd, to: LinkEnd, conditions: LinkConditions) {
         self.shared.conditions().insert(LinkEndpoints { from, to }, conditions);
     }
 
     /// Sets the conditions of all links.
-    pub fn set_all(&self, conditions: LinkConditions) {
+    pub fn set_all_link_conditions(&self, conditions: LinkConditions) {
         let brokers = (1..).map(BrokerId).map(LinkEnd::Broker).take(self.frontends.len());
         let ends: Vec<_> = brokers.chain([LinkEnd::Clients]).collect();
         let mut all = self.shared.conditions();
@@ -113,7 +113,7 @@ impl UdpProxy {
     }
 
     /// Removes the faults of all links. Datagrams in flight keep their delivery time.
-    pub fn heal(&self) {
+    pub fn clear_link_faults(&self) {
         self.shared.conditions().clear();
     }
 
@@ -125,7 +125,7 @@ impl UdpProxy {
 
 impl Drop for UdpProxy {
     fn drop(&mut self) {
-        self.shared.stop.store(true, Ordering::Relaxed);
+        self.shared.should_stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             // A panic of the thread has already been printed to stderr.
             let _panicked = thread.join();

@@ -4,7 +4,7 @@ use std::{fs::File, io::Read as _, path::Path};
 
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
-    terminal::humanize::plain_count,
+    terminal::humanize::format_plain_count,
 };
 use sequor_client::Record;
 use tokio::io::BufReader;
@@ -38,20 +38,20 @@ impl InputFile {
             Some(path) => (path.display().to_string(), read(path)?),
             None => ("UnicodeData.txt (comes with sequor)".to_owned(), UNICODE_DATA.to_vec()),
         };
-        let lines = split(&bytes).await?;
+        let lines = split_into_records(&bytes).await?;
         if lines.len() < min_lines {
-            return Err(CliExitCode::Error.because(format!(
+            return Err(CliExitCode::Error.with_message(format!(
                 "{name} has {}, but a quickstart needs at least {min_lines}, so that writes are in flight when the \
                  leader is killed",
-                plain_count(lines.len() as u64, "line")
+                format_plain_count(lines.len() as u64, "line")
             )));
         }
         Ok(Self { name, bytes, lines })
     }
 }
 
-async fn split(bytes: &[u8]) -> Result<Vec<Record>, CliError> {
-    let mut lines = InputReader::new(BufReader::new(bytes), RecordFraming::lines());
+async fn split_into_records(bytes: &[u8]) -> Result<Vec<Record>, CliError> {
+    let mut lines = InputReader::new(BufReader::new(bytes), RecordFraming::plain_lines());
     let mut all = Vec::new();
     while let Some(line) = lines.next().await? {
         all.push(line);
@@ -65,7 +65,7 @@ fn read(path: &Path) -> Result<Vec<u8>, CliError> {
     let file = File::open(path).context(error_context)?;
     let found = file.take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes).context(error_context)?;
     if found as u64 > INPUT_BYTES_MAX {
-        return Err(CliExitCode::Error.because(format!(
+        return Err(CliExitCode::Error.with_message(format!(
             "{} exceeds the quickstart limit of {INPUT_BYTES_MAX} bytes: use `append` and `tail` instead",
             path.display()
         )));

@@ -69,11 +69,11 @@ pub(crate) async fn run(args: QuickstartArgs, global: &GlobalArgs) -> Result<(),
 }
 
 async fn run_demo(args: QuickstartArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    args.sweep.check()?;
+    args.sweep.check_batch_sizes()?;
     let input = InputFile::read(args.file.as_deref(), LINES_MIN).await?;
     let work_dir = WorkDir::new(args.keep.clone(), "sequor-quickstart-")?;
     let mut cluster = LocalCluster::start(work_dir.path(), BROKER_COUNT)?;
-    let mut config = Config::load(cluster.context())?;
+    let mut config = Config::load(cluster.context_path())?;
     // The brokers have just been started, and may not be listening yet.
     let request_timeout = global.request_timeout.get()?;
     (config.request_timeout, config.unreachable_timeout) = (request_timeout, request_timeout);
@@ -98,9 +98,9 @@ async fn run_demo(args: QuickstartArgs, global: &GlobalArgs) -> Result<(), CliEr
 
     let client = Client::connect(&config).await?;
     wait_for_leader(&mut cluster, &client, &config).await?;
-    let table = args.sweep.measure_table(client).await?;
+    let table = args.sweep.measure_and_render_table(client).await?;
     buffered_stdout::print_best_effort(&format!("\n{table}"))?;
-    buffered_stdout::print_best_effort(&next_steps::commands(&work_dir, global.context.is_some()))?;
+    buffered_stdout::print_best_effort(&next_steps::suggested_commands(&work_dir, global.context.is_some()))?;
     let held = report.finish()?;
     buffered_stdout::print_best_effort(&format!("\nexactly once: {lines}, and all {held} checks passed\n"))
 }

@@ -13,21 +13,21 @@ const PORT_STRIDE: u16 = 10;
 
 /// Returns the text with the suggested commands. `has_other_context` is true if the environment selects another
 /// cluster.
-pub(super) fn commands(work_dir: &WorkDir, has_other_context: bool) -> String {
-    let program = shell_quoting::program();
+pub(super) fn suggested_commands(work_dir: &WorkDir, has_other_context: bool) -> String {
+    let program = shell_quoting::program_invocation();
     let (dev, context) = match work_dir {
         WorkDir::Kept(dir) => {
-            (format!(" --data {}", shell_quoting::quote(dir)), Some(dir.join("context.toml")))
+            (format!(" --data {}", shell_quoting::quote_path(dir)), Some(dir.join("context.toml")))
         }
         WorkDir::Temporary(_) => {
-            let has_addresses = context_file::dev_path().exists();
-            let listen = if has_addresses { None } else { other_ports(DEFAULT_LISTEN, is_free) };
+            let has_addresses = context_file::dev_context_path().exists();
+            let listen = if has_addresses { None } else { find_free_port_range(DEFAULT_LISTEN, is_free) };
             let listen = listen.map(|listen| format!(" --listen {listen}"));
-            (listen.unwrap_or_default(), has_other_context.then(context_file::dev_path))
+            (listen.unwrap_or_default(), has_other_context.then(context_file::dev_context_path))
         }
     };
     let context =
-        context.map(|path| format!(" --context {}", shell_quoting::quote(&path))).unwrap_or_default();
+        context.map(|path| format!(" --context {}", shell_quoting::quote_path(&path))).unwrap_or_default();
     format!(
         "
 Next, start a persistent cluster in another terminal, unless it is already running. Ctrl-C stops it:
@@ -44,7 +44,10 @@ Then, in this directory:
 
 /// Returns the first address of a free port range for a new cluster. Returns `None` if the default range is free, or if
 /// no range is.
-fn other_ports(default_address: SocketAddr, is_free: impl Fn(SocketAddr) -> bool) -> Option<SocketAddr> {
+fn find_free_port_range(
+    default_address: SocketAddr,
+    is_free: impl Fn(SocketAddr) -> bool,
+) -> Option<SocketAddr> {
     let at = |port| SocketAddr::new(default_address.ip(), port);
     let all_free = |first: &u16| (*first..first + PORTS).all(|port| is_free(at(port)));
     let first = (default_address.port()..=u16::MAX - PORTS).step_by(PORT_STRIDE.into()).find(all_free)?;
@@ -62,7 +65,7 @@ mod tests {
     #[test]
     fn ports_in_use_are_skipped() {
         let other = |taken: &'static [u16]| {
-            other_ports(DEFAULT_LISTEN, |address| !taken.contains(&address.port()))
+            find_free_port_range(DEFAULT_LISTEN, |address| !taken.contains(&address.port()))
                 .map(|address| address.port())
         };
         assert_eq!(other(&[]), None, "the default ports need no flag");

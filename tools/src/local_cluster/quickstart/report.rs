@@ -11,24 +11,24 @@ const TOPIC_WIDTH: usize = 16;
 /// The results of the checks so far.
 #[derive(Debug, Default)]
 pub(crate) struct QuickstartReport {
-    passed: usize,
-    failed: Vec<String>,
+    passed_checks: usize,
+    failed_checks: Vec<String>,
 }
 
 impl QuickstartReport {
     /// Prints one event.
-    pub(crate) fn print(&self, topic: &str, text: &str) -> Result<(), CliError> {
+    pub(crate) fn print_event(&self, topic: &str, text: &str) -> Result<(), CliError> {
         buffered_stdout::print_best_effort(&format!("  {topic:TOPIC_WIDTH$}  {text}\n"))
     }
 
     /// Prints and records the result of a check.
-    pub(crate) fn check(&mut self, holds: bool, claim: &str) -> Result<(), CliError> {
+    pub(crate) fn record_check(&mut self, holds: bool, claim: &str) -> Result<(), CliError> {
         let mark = if holds { "yes" } else { "NO" };
         buffered_stdout::print_best_effort(&format!("  {:TOPIC_WIDTH$}  {mark:>3}: {claim}\n", ""))?;
         if holds {
-            self.passed += 1;
+            self.passed_checks += 1;
         } else {
-            self.failed.push(claim.to_owned());
+            self.failed_checks.push(claim.to_owned());
         }
         Ok(())
     }
@@ -38,12 +38,16 @@ impl QuickstartReport {
     /// # Errors
     /// Fails with the list of failed checks if any check failed.
     pub(crate) fn finish(self) -> Result<usize, CliError> {
-        if self.failed.is_empty() {
-            return Ok(self.passed);
+        if self.failed_checks.is_empty() {
+            return Ok(self.passed_checks);
         }
-        let all = format_count((self.passed + self.failed.len()) as u64, "check");
-        let failed = self.failed;
-        Err(CliExitCode::Error.because(format!("{} of {all} failed: {}", failed.len(), failed.join("; "))))
+        let all = format_count((self.passed_checks + self.failed_checks.len()) as u64, "check");
+        let failed = self.failed_checks;
+        Err(CliExitCode::Error.with_message(format!(
+            "{} of {all} failed: {}",
+            failed.len(),
+            failed.join("; ")
+        )))
     }
 }
 
@@ -53,8 +57,9 @@ mod tests {
 
     #[test]
     fn one_failed_check_fails_the_report() {
-        assert_eq!(QuickstartReport { passed: 3, failed: vec![] }.finish().unwrap(), 3);
-        let failed = QuickstartReport { passed: 3, failed: vec!["order".into()] }.finish().unwrap_err();
+        assert_eq!(QuickstartReport { passed_checks: 3, failed_checks: vec![] }.finish().unwrap(), 3);
+        let failed =
+            QuickstartReport { passed_checks: 3, failed_checks: vec!["order".into()] }.finish().unwrap_err();
         assert_eq!(failed.to_string(), "1 of 4 checks failed: order");
     }
 }

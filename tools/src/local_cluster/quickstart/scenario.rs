@@ -12,7 +12,7 @@ use indicatif::ProgressBar;
 use sequor_cli_common::{
     cluster_status, connection,
     exit_codes::{CliError, CliExitCode},
-    terminal::humanize::{format_count, time},
+    terminal::humanize::{format_count, format_elapsed},
 };
 use sequor_client::{
     AckFuture, AppendAck, AppendError, Client, Config, Producer, Record,
@@ -89,16 +89,17 @@ impl Scenario<'_> {
     /// Fails if the scenario cannot continue. A failed check is only recorded in the report.
     pub(crate) async fn run(mut self) -> Result<(), CliError> {
         let client = Client::connect(self.config).await?;
-        let leader = self.leader(&client).await?;
-        self.report.print("cluster", &format!("three broker processes; broker {leader} is the leader"))?;
+        let leader = self.wait_for_leader(&client).await?;
+        self.report
+            .print_event("cluster", &format!("three broker processes; broker {leader} is the leader"))?;
         let producer = client.producer(PRODUCER).in_flight(IN_FLIGHT).open().await?;
 
-        let written = self.append(&client, &producer, leader).await?;
-        self.replay(&client, &written).await?;
-        self.zombie(&client, &producer).await?;
-        self.restart(&client, written.killed_broker).await?;
+        let written = self.append_and_kill_leader(&client, &producer, leader).await?;
+        self.resend_acked_batches(&client, &written).await?;
+        self.check_zombie_is_fenced(&client, &producer).await?;
+        self.restart_killed_broker(&client, written.killed_broker).await?;
         client.close_without_flush().await;
-        self.tail().await
+        self.verify_log_matches_input().await
     }
 
     fn lines_per_batch(&self) -> usize {
@@ -106,7 +107,7 @@ impl Scenario<'_> {
     }
 
     /// Appends the file, and kills the leader when half of it is acknowledged.
-    async fn append(
+    async fn append_and_kill_leader(
         &mut self,
         client: &Client,
         producer: &Producer,
@@ -123,8 +124,8 @@ impl Scenario<'_> {
         let mut kill_state = LeaderKillState::NotYet;
         loop {
             while in_flight.len() < IN_FLIGHT && !rest.is_empty() {
-                let batch = batch_of(rest, size);
-                rest = &rest[batch.count()..];
+                let batch = build_batch(rest, size);
+                rest = &rest[batch.record_count()..];
                 in_flight.push_back(producer.send_batch(batch).await?);
             }
             let Some(next) = in_flight.pop_front() else { break };
@@ -136,7 +137,7 @@ impl Scenario<'_> {
             match kill_state {
                 LeaderKillState::NotYet if acknowledged >= lines.len() as u64 / 2 => {
                     // The in-flight window drains during the status request. Let it refill before killing the leader.
-                    let leader = self.leader(client).await?;
+                    let leader = self.wait_for_leader(client).await?;
                     kill_state = LeaderKillState::Armed { leader, batches: receipts.len() + in_flight.len() };
                 }
                 LeaderKillState::Armed { leader, batches } if receipts.len() > batches => {
@@ -184,23 +185,25 @@ impl Scenario<'_> {
         } = written;
         let records: u64 = receipts.iter().map(|receipt| u64::from(receipt.records)).sum();
         let batches = receipts.len() as u64;
-        self.report.print(
+        self.report.print_event(
             "append",
             &format!(
                 "{} in {} of up to {size}, {IN_FLIGHT} in flight, in {}",
                 format_count(records, "record"),
                 format_count(batches, "batch"),
-                time(*took)
+                format_elapsed(*took)
             ),
         )?;
-        self.report.print("leader killed", &describe_kill(*first, *killed, *killed_after))?;
-        let leader = self.leader(client).await?;
-        self.report
-            .print("", &format!("broker {leader} took over; writes were blocked for {}", time(*blocked)))?;
+        self.report.print_event("leader killed", &describe_kill(*first, *killed, *killed_after))?;
+        let leader = self.wait_for_leader(client).await?;
+        self.report.print_event(
+            "",
+            &format!("broker {leader} took over; writes were blocked for {}", format_elapsed(*blocked)),
+        )?;
         let again = receipts.iter().filter(|receipt| receipt.duplicate).count() as u64;
         if again > 0 {
             let them = format_count(again, "batch");
-            self.report.print(
+            self.report.print_event(
                 "",
                 &format!(
                     "{them} had been committed when the response was lost: the retries were deduplicated"
@@ -214,14 +217,14 @@ impl Scenario<'_> {
             follows
         });
         let all = records == self.input.lines.len() as u64;
-        self.report.check(
+        self.report.record_check(
             is_contiguous && all,
             "every line was acknowledged, at the offset that matches its sequence number",
         )
     }
 
     /// Resends acknowledged batches from the start and the end of the file, as a rerun of the same job would.
-    async fn replay(&mut self, client: &Client, written: &AppendPhase) -> Result<(), CliError> {
+    async fn resend_acked_batches(&mut self, client: &Client, written: &AppendPhase) -> Result<(), CliError> {
         let before = client.end().await?.end;
         let again = Client::connect(self.config).await?;
         let (first, rest) = written.acks.split_at(RESENT_BATCHES);
@@ -230,7 +233,7 @@ impl Scenario<'_> {
             let producer = again.producer(PRODUCER).from_sequence(receipts[0].first_sequence).open().await?;
             for receipt in receipts {
                 let line = usize::try_from(receipt.first_sequence.0).expect("the lines are in memory");
-                let batch = batch_of(&self.input.lines[line..], receipt.records as usize);
+                let batch = build_batch(&self.input.lines[line..], receipt.records as usize);
                 sent += 1;
                 match producer.send_batch(batch).await?.await {
                     Ok(found) if found.duplicate && found.first_offset == receipt.first_offset => {
@@ -242,7 +245,7 @@ impl Scenario<'_> {
             }
         }
         again.close_without_flush().await;
-        self.report.print(
+        self.report.print_event(
             "replay",
             &format!(
                 "{} resent: {duplicates} deduplicated with their original offsets, {already_committed} reported \
@@ -251,19 +254,19 @@ impl Scenario<'_> {
             ),
         )?;
         let end = client.end().await?.end;
-        self.report.check(
+        self.report.record_check(
             other == 0 && end == before,
             "every batch was recognized as a duplicate, and the log has not grown",
         )
     }
 
     /// Opens the producer from a second client, and then lets the old instance try to append.
-    async fn zombie(&mut self, client: &Client, older: &Producer) -> Result<(), CliError> {
+    async fn check_zombie_is_fenced(&mut self, client: &Client, older: &Producer) -> Result<(), CliError> {
         let other_client = Client::connect(self.config).await?;
         let newer = other_client.producer(PRODUCER).open().await?;
         let before = client.end().await?.end;
-        let rejected = zombie_append(older).await?;
-        self.report.print(
+        let rejected = is_zombie_append_fenced(older).await?;
+        self.report.print_event(
             "zombie",
             &format!(
                 "epoch {} opened the producer; the old instance with epoch {} tried to append: {}",
@@ -273,22 +276,25 @@ impl Scenario<'_> {
             ),
         )?;
         let end = client.end().await?.end;
-        self.report.check(rejected && end == before, "it was fenced, and the log has not grown")?;
+        self.report.record_check(rejected && end == before, "it was fenced, and the log has not grown")?;
         let next = newer.initial_state().next;
         other_client.close_without_flush().await;
-        self.report.check(next == Sequence(before.0), "its successor continues at the next sequence number")
+        self.report
+            .record_check(next == Sequence(before.0), "its successor continues at the next sequence number")
     }
 
     /// Restarts the killed broker and waits until it has caught up.
-    async fn restart(&mut self, client: &Client, dead: BrokerId) -> Result<(), CliError> {
+    async fn restart_killed_broker(&mut self, client: &Client, dead: BrokerId) -> Result<(), CliError> {
         self.cluster.launch(dead)?;
         let start = Instant::now();
         let caught_up = async {
             loop {
-                self.cluster.check()?;
-                let rows = cluster_status::fetch_rows(client, &self.config.brokers, STATUS_TIMEOUT).await;
-                let leader =
-                    cluster_status::leader(&rows).ok().and_then(|id| rows.iter().find(|row| row.id == id));
+                self.cluster.check_running()?;
+                let rows =
+                    cluster_status::fetch_status_rows(client, &self.config.brokers, STATUS_TIMEOUT).await;
+                let leader = cluster_status::find_quorum_leader(&rows)
+                    .ok()
+                    .and_then(|id| rows.iter().find(|row| row.id == id));
                 let back = rows.iter().find(|row| row.id == dead.0);
                 if let (Some(leader), Some(back)) = (leader, back)
                     && back.end_offset >= leader.end_offset
@@ -301,20 +307,20 @@ impl Scenario<'_> {
         };
         timeout(LEADER_TIMEOUT, caught_up).await.unwrap_or_else(|_| {
             let text = format!("broker {dead} did not catch up within {} s", LEADER_TIMEOUT.as_secs());
-            Err(CliExitCode::Unhealthy.because(text))
+            Err(CliExitCode::Unhealthy.with_message(text))
         })?;
-        let took = time(start.elapsed());
-        self.report.print("restart", &format!("broker {dead} restarted and caught up in {took}"))
+        let took = format_elapsed(start.elapsed());
+        self.report.print_event("restart", &format!("broker {dead} restarted and caught up in {took}"))
     }
 
     /// Reads the whole log over another connection and compares it with the file.
-    async fn tail(&mut self) -> Result<(), CliError> {
+    async fn verify_log_matches_input(&mut self) -> Result<(), CliError> {
         let client = Client::connect(self.config).await?;
         let end = client.end().await?.end;
         self.progress.set_length(end.0);
         let start = Instant::now();
         let (mut bytes, mut records, mut ordered) = (Vec::with_capacity(self.input.bytes.len()), 0, true);
-        let form = RecordFraming::lines();
+        let form = RecordFraming::plain_lines();
         let mut writer = FramedWriter::new(&form, true);
         let mut tail = client.tail(Offset(0)).await?;
         while tail.position() < end {
@@ -328,27 +334,27 @@ impl Scenario<'_> {
             }
             self.progress.set_position(records);
         }
-        let took = time(start.elapsed());
+        let took = format_elapsed(start.elapsed());
         client.close_without_flush().await;
         self.progress.finish_and_clear();
-        self.report.print(
+        self.report.print_event(
             "tail",
             &format!("{} over another connection in {took}", format_count(records, "record")),
         )?;
         let lines = self.input.lines.len() as u64;
-        self.report.check(records == lines, "there are as many records as the file has lines")?;
-        self.report.check(ordered, "they are in file order, with no gaps or duplicates")?;
-        self.report.check(bytes == self.input.bytes, "their contents match the file byte for byte")
+        self.report.record_check(records == lines, "there are as many records as the file has lines")?;
+        self.report.record_check(ordered, "they are in file order, with no gaps or duplicates")?;
+        self.report.record_check(bytes == self.input.bytes, "their contents match the file byte for byte")
     }
 
     /// Waits until a quorum follows a leader.
-    async fn leader(&mut self, client: &Client) -> Result<BrokerId, CliError> {
+    async fn wait_for_leader(&mut self, client: &Client) -> Result<BrokerId, CliError> {
         wait_for_leader(self.cluster, client, self.config).await
     }
 }
 
 /// Builds a batch of up to `max_records` leading lines, or as many as fit.
-fn batch_of(lines: &[Record], max_records: usize) -> BatchBuilder {
+fn build_batch(lines: &[Record], max_records: usize) -> BatchBuilder {
     let mut builder = BatchBuilder::with_limits(max_records, BATCH_BYTES_MAX);
     let full = lines.iter().find_map(|line| builder.push(line).err());
     assert!(!matches!(full, Some(BatchPushError::Record(_))), "a line that was read fits a batch");
@@ -367,7 +373,7 @@ fn describe_kill(first: BrokerId, killed: BrokerId, after: u64) -> String {
 }
 
 /// Appends with a superseded producer, and returns whether it was fenced.
-async fn zombie_append(older: &Producer) -> Result<bool, CliError> {
+async fn is_zombie_append_fenced(older: &Producer) -> Result<bool, CliError> {
     let outcome = older.append(Record::new(Bytes::from_static(b"from the grave"))).await;
     match outcome {
         Ok(_) => Ok(false),

@@ -17,7 +17,7 @@ use crate::records::input_reader::InputReader;
 ///
 /// # Errors
 /// Fails if the topic, or else the log, has another end offset, or if the input does not fit into one transaction.
-pub(crate) async fn append<R: AsyncBufRead + Unpin>(
+pub(crate) async fn append_at_expected_offset<R: AsyncBufRead + Unpin>(
     client: Client,
     input: &mut InputReader<R>,
     topic: Option<&str>,
@@ -29,7 +29,7 @@ pub(crate) async fn append<R: AsyncBufRead + Unpin>(
     });
     while let Some(record) = input.next().await.context(|| "nothing was written".to_owned())? {
         transaction = transaction.append(&record).map_err(|_too_long| {
-            CliExitCode::Error.because(format!(
+            CliExitCode::Error.with_message(format!(
                 "nothing was written: for a conditional append, the whole input must fit into {KV_BYTES_MAX} bytes"
             ))
         })?;
@@ -47,7 +47,8 @@ pub(crate) async fn append<R: AsyncBufRead + Unpin>(
     };
     client.close_without_flush().await;
     end.map_or(Ok(()), |end| {
-        Err(CliExitCode::Precondition
-            .because(format!("nothing was written: the next record would get offset {end}, not {expected}")))
+        Err(CliExitCode::Precondition.with_message(format!(
+            "nothing was written: the next record would get offset {end}, not {expected}"
+        )))
     })
 }

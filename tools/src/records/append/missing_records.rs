@@ -19,7 +19,7 @@ use std::collections::{HashMap, VecDeque};
 
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    terminal::humanize::plain_count,
+    terminal::humanize::format_plain_count,
 };
 use sequor_client::{Record, protocol::ProducerInfo};
 use tokio::io::AsyncBufRead;
@@ -28,7 +28,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 use crate::records::{
     framing::is_partial_line,
     input_reader::InputReader,
-    producer_history::{ProducerRecordReader, as_written},
+    producer_history::{ProducerRecordReader, to_original_record},
 };
 
 /// Maximum number of distinct records of a producer that are held in memory (about 1 GB).
@@ -44,21 +44,21 @@ const LATE_HEADER: (&[u8], &[u8]) = (b"late", b"true");
 #[derive(Clone, Copy, Debug, Default)]
 struct ContentCount {
     /// Number of these records that have not been matched with an input record.
-    unmatched: u32,
+    unmatched_records: u32,
     /// Whether any of these records has the header [`LATE_HEADER`].
-    is_late: bool,
+    has_late_header: bool,
 }
 
 /// A multiset of the records that a producer has written. Each input record that matches removes one.
 #[derive(Debug, Default)]
 pub(super) struct WrittenRecords {
-    contents: HashMap<[u8; 16], ContentCount>,
+    counts_by_digest: HashMap<[u8; 16], ContentCount>,
     /// Sequence number of the producer's oldest record that is still in the log.
     oldest_sequence: Option<u64>,
     /// Number of records read from the log.
     records_read: u64,
     /// Number of those records that have not been matched with an input record.
-    unmatched: u64,
+    unmatched_count: u64,
     /// Whether any record is complete, as opposed to a line that may have been truncated.
     has_complete_record: bool,
     /// Missing records that were read ahead while checking that the input matches the producer's earlier records.
@@ -70,39 +70,39 @@ impl WrittenRecords {
     ///
     /// # Errors
     /// Fails if the log cannot be read, or if the producer has too many records.
-    pub(super) async fn read(
+    pub(super) async fn read_new_records(
         &mut self,
         history: &mut ProducerRecordReader<'_>,
         producer_info: &ProducerInfo,
     ) -> Result<(), CliError> {
         while let Some(written) = history.next(producer_info).await? {
-            if self.contents.len() >= RECORDS_MAX {
-                return Err(CliExitCode::Error.because(format!(
+            if self.counts_by_digest.len() >= RECORDS_MAX {
+                return Err(CliExitCode::Error.with_message(format!(
                     "nothing was written: the producer has too many records for --missing, which compares up to \
                      {RECORDS_MAX} records"
                 )));
             }
             self.oldest_sequence.get_or_insert(written.sequence.0);
-            self.add(&as_written(written));
+            self.add(&to_original_record(written));
         }
         Ok(())
     }
 
     fn add(&mut self, record: &Record) {
-        let entry = self.contents.entry(digest(record)).or_default();
-        entry.unmatched += 1;
+        let entry = self.counts_by_digest.entry(digest(record)).or_default();
+        entry.unmatched_records += 1;
         self.has_complete_record |= !is_partial_line(record);
-        entry.is_late |= record.headers.iter().any(|header| header.name == LATE_HEADER.0);
-        (self.records_read, self.unmatched) = (self.records_read + 1, self.unmatched + 1);
+        entry.has_late_header |= record.headers.iter().any(|header| header.name == LATE_HEADER.0);
+        (self.records_read, self.unmatched_count) = (self.records_read + 1, self.unmatched_count + 1);
     }
 
     /// Returns the number of records read from the log.
-    pub(super) fn count(&self) -> u64 {
+    pub(super) fn read_count(&self) -> u64 {
         self.records_read
     }
 
     /// Returns the number of the producer's records that have been trimmed.
-    pub(super) fn trimmed(&self, producer_info: &ProducerInfo) -> u64 {
+    pub(super) fn trimmed_count(&self, producer_info: &ProducerInfo) -> u64 {
         let oldest = self.oldest_sequence.unwrap_or(producer_info.next.0);
         let aborted =
             producer_info.aborted.iter().map(|(first, end)| end.0.min(oldest).saturating_sub(first.0));
@@ -128,10 +128,10 @@ impl WrittenRecords {
             let Some(record) = self.record_to_append(input_record) else { return Ok(()) };
             self.read_ahead.push_back(record);
         }
-        Err(CliExitCode::Precondition.because(format!(
+        Err(CliExitCode::Precondition.with_message(format!(
             "nothing was written: producer {producer:?} has written none of the first {} of this input. Check that \
              it is the same input, with the same line endings and the same flags. If all of it is new, use --continue",
-            plain_count(self.read_ahead.len() as u64, input.record_noun())
+            format_plain_count(self.read_ahead.len() as u64, input.record_noun())
         )))
     }
 
@@ -158,22 +158,25 @@ impl WrittenRecords {
     fn record_to_append(&mut self, input_record: Record) -> Option<Record> {
         match self.take_match(&input_record) {
             Some(_) => None,
-            None if self.unmatched > 0 => Some(input_record.with_header(LATE_HEADER.0, LATE_HEADER.1)),
+            None if self.unmatched_count > 0 => Some(input_record.with_header(LATE_HEADER.0, LATE_HEADER.1)),
             None => Some(input_record),
         }
     }
 
     /// Matches this input record with one unmatched written record, if there is one.
     fn take_match(&mut self, input_record: &Record) -> Option<ContentCount> {
-        let entry = self.contents.get_mut(&digest(input_record)).filter(|entry| entry.unmatched > 0)?;
-        entry.unmatched -= 1;
-        self.unmatched -= 1;
+        let entry = self
+            .counts_by_digest
+            .get_mut(&digest(input_record))
+            .filter(|entry| entry.unmatched_records > 0)?;
+        entry.unmatched_records -= 1;
+        self.unmatched_count -= 1;
         Some(*entry)
     }
 
     /// Returns the number of written records that no input record has matched.
-    pub(super) fn unmatched(&self) -> u64 {
-        self.unmatched
+    pub(super) fn unmatched_count(&self) -> u64 {
+        self.unmatched_count
     }
 
     /// Skips the input records that correspond to the `trimmed` oldest records of the producer, by counting them.
@@ -190,16 +193,16 @@ impl WrittenRecords {
         loop {
             let found = input.next().await?.map(|input_record| self.take_match(&input_record));
             match (found, left) {
-                (None | Some(Some(ContentCount { is_late: false, .. })), 0) => return Ok(()),
+                (None | Some(Some(ContentCount { has_late_header: false, .. })), 0) => return Ok(()),
                 (Some(Some(_)), _) => {}
                 (Some(None), 1..) => left -= 1,
                 _ => break,
             }
         }
-        Err(CliExitCode::Precondition.because(format!(
+        Err(CliExitCode::Precondition.with_message(format!(
             "nothing was written: the log no longer holds the first {} of producer {producer:?}, and the input \
              has changed in or right after those records. {}",
-            plain_count(trimmed, "record"),
+            format_plain_count(trimmed, "record"),
             trimmed_input_hint(input.record_noun())
         )))
     }
@@ -237,7 +240,7 @@ mod tests {
 
     /// Returns the lines of `input` that would be appended, if the log holds `in_log` after `trimmed` trimmed records.
     /// A star marks a late record.
-    async fn missing(trimmed: u64, in_log: &str, input: &str) -> Option<String> {
+    async fn missing_lines(trimmed: u64, in_log: &str, input: &str) -> Option<String> {
         let mut written = WrittenRecords::default();
         for value in in_log.split_whitespace() {
             let record = Record::new(value.trim_end_matches('*').to_owned());
@@ -249,7 +252,7 @@ mod tests {
         }
         let input = input.replace(' ', "\n") + "\n";
         let (mut input, mut missing) =
-            (InputReader::new(input.as_bytes(), RecordFraming::lines()), Vec::new());
+            (InputReader::new(input.as_bytes(), RecordFraming::plain_lines()), Vec::new());
         if trimmed > 0 {
             written.skip_trimmed(&mut input, trimmed, "p").await.ok()?;
         }
@@ -273,15 +276,19 @@ mod tests {
 
     #[tokio::test]
     async fn equal_lines_are_counted() {
-        assert_eq!(missing(0, "1 3 3", "1 2 3 3 3").await.unwrap(), "2* 3");
+        assert_eq!(missing_lines(0, "1 3 3", "1 2 3 3 3").await.unwrap(), "2* 3");
     }
 
     #[tokio::test]
     async fn trimmed_lines_are_not_written_again() {
-        assert_eq!(missing(2, "3 5", "1 2 3 4 5 6").await.unwrap(), "4* 6");
-        assert_eq!(missing(3, "5 2*", "1 2 3 4 5 6").await.unwrap(), "6", "2 came late, and is still there");
-        assert_eq!(missing(2, "4 5", "1 2 3 4 5 6").await, None, "one of the first three is missing");
-        assert_eq!(missing(2, "5 2*", "0 1 2 3 5").await, None, "0 is missing, and 3 is trimmed");
-        assert_eq!(missing(3, "3 4", "1 2 3 4 5 6").await, None, "a trimmed one is not in the input");
+        assert_eq!(missing_lines(2, "3 5", "1 2 3 4 5 6").await.unwrap(), "4* 6");
+        assert_eq!(
+            missing_lines(3, "5 2*", "1 2 3 4 5 6").await.unwrap(),
+            "6",
+            "2 came late, and is still there"
+        );
+        assert_eq!(missing_lines(2, "4 5", "1 2 3 4 5 6").await, None, "one of the first three is missing");
+        assert_eq!(missing_lines(2, "5 2*", "0 1 2 3 5").await, None, "0 is missing, and 3 is trimmed");
+        assert_eq!(missing_lines(3, "3 4", "1 2 3 4 5 6").await, None, "a trimmed one is not in the input");
     }
 }

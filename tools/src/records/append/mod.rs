@@ -37,12 +37,12 @@ use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
     flag_or_env::{FlagOrEnvParser, FlagOrEnvValue, env_unless_empty, invalid_env_var},
-    global_flags::{GlobalArgs, name, number},
+    global_flags::{GlobalArgs, parse_name, parse_number},
     signals::{ShutdownSignal, ShutdownSignalListener},
     terminal::{
         buffered_stdout,
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::plain_count,
+        humanize::format_plain_count,
         sanitize::sanitize_path,
         shell_quoting, stderr,
     },
@@ -68,8 +68,8 @@ use crate::records::{
     changed_input_check::{differs_only_in_line_end, first_difference, is_same_record},
     framing::{RecordFraming, is_partial_line},
     input_reader::{InputReader, MalformedInputPolicy, PartialLinePolicy, SkippedRecords, is_pipe},
-    producer_history::{ProducerRecordReader, as_written},
-    topic::topic_name,
+    producer_history::{ProducerRecordReader, to_original_record},
+    topic::parse_topic_name,
 };
 
 /// TTL of the session of a run without `--producer`. Longer than an election.
@@ -132,19 +132,19 @@ Examples:
 pub(crate) struct AppendArgs {
     /// Name of the producer, 1 to 255 bytes. Use one name per input: a later run with the same name resumes where this
     /// one stopped. Default: an anonymous producer for this run only.
-    #[arg(long, env = env_unless_empty(PRODUCER_ENV_VAR), value_name = "NAME", value_parser = FlagOrEnvParser(name))]
+    #[arg(long, env = env_unless_empty(PRODUCER_ENV_VAR), value_name = "NAME", value_parser = FlagOrEnvParser(parse_name))]
     producer: Option<FlagOrEnvValue<String>>,
 
     /// Append to this topic, and create it if it does not exist. Printed offsets are then the topic's own.
-    #[arg(long, value_name = "NAME", value_parser = topic_name)]
+    #[arg(long, value_name = "NAME", value_parser = parse_topic_name)]
     topic: Option<String>,
 
     /// Maximum number of records per batch. A batch is smaller if no more input is available yet, or on a slow link.
-    #[arg(long, default_value_t = 100, value_parser = up_to(BATCH_RECORDS_MAX))]
+    #[arg(long, default_value_t = 100, value_parser = bounded_count_parser(BATCH_RECORDS_MAX))]
     batch: u64,
 
     /// Maximum number of batches in flight.
-    #[arg(long, default_value_t = 16, value_parser = up_to(IN_FLIGHT_BATCHES_MAX))]
+    #[arg(long, default_value_t = 16, value_parser = bounded_count_parser(IN_FLIGHT_BATCHES_MAX))]
     in_flight: u64,
 
     #[command(flatten)]
@@ -172,12 +172,12 @@ pub(crate) struct AppendArgs {
 
     /// Append the whole input atomically, and only if its first record gets this offset. Exit code 3: the log has
     /// another end offset.
-    #[arg(long, value_name = "OFFSET", value_parser = number, conflicts_with_all = ["producer", "output"])]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_number, conflicts_with_all = ["producer", "output"])]
     expect_end: Option<u64>,
 
     /// Append the whole input atomically, and only if its first record gets this topic offset. Exit code 3: the topic
     /// has another end offset.
-    #[arg(long, value_name = "OFFSET", value_parser = number, requires = "topic",
+    #[arg(long, value_name = "OFFSET", value_parser = parse_number, requires = "topic",
           conflicts_with_all = ["producer", "output", "expect_end"])]
     expect_offset: Option<u64>,
 
@@ -228,21 +228,21 @@ enum Compression {
     Lz4,
 }
 
-fn up_to(max: usize) -> clap::builder::RangedU64ValueParser {
+fn bounded_count_parser(max: usize) -> clap::builder::RangedU64ValueParser {
     clap::value_parser!(u64).range(1..=max as u64)
 }
 
 impl AppendArgs {
     fn configure_producer(&self, producer: ProducerBuilder) -> ProducerBuilder {
-        producer.in_flight(self.in_flight()).acks(self.acks.into())
+        producer.in_flight(self.max_batches_in_flight()).acks(self.acks.into())
     }
 
-    fn in_flight(&self) -> usize {
+    fn max_batches_in_flight(&self) -> usize {
         usize::try_from(self.in_flight).expect("clap limits the range")
     }
 
     /// Returns the input file, or `None` for stdin.
-    fn file(&self) -> Option<&Path> {
+    fn input_file(&self) -> Option<&Path> {
         self.file.as_deref().filter(|path| path.as_os_str() != "-")
     }
 
@@ -250,15 +250,15 @@ impl AppendArgs {
         let partial_line = match self.partial_line {
             Some(PartialLineArg::Accept) => PartialLinePolicy::Accept,
             Some(PartialLineArg::Reject) => PartialLinePolicy::Reject,
-            None if !is_pipe(self.file()) => PartialLinePolicy::Warn,
+            None if !is_pipe(self.input_file()) => PartialLinePolicy::Warn,
             // Reject a partial last line if the run is resumable, because the command can then simply be rerun.
             None if self.producer.is_some() && !self.continues => PartialLinePolicy::Reject,
             None => PartialLinePolicy::WarnIfOnlyLine,
         };
         MalformedInputPolicy {
             partial_line,
-            skips_too_long: self.skip_too_long,
-            warn: |text| buffered_stdout::notice("sequor", text),
+            skips_oversized_records: self.skip_too_long,
+            print_warning: |text| buffered_stdout::print_notice("sequor", text),
         }
     }
 
@@ -277,12 +277,12 @@ impl From<Acks> for protocol::Acks {
 }
 
 pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    args.form.check()?;
+    args.form.validate()?;
     if !args.more.is_empty() {
         let words: Vec<_> =
-            args.file.iter().chain(&args.more).map(|noun| shell_quoting::quote(noun)).collect();
+            args.file.iter().chain(&args.more).map(|noun| shell_quoting::quote_path(noun)).collect();
         let words = words.join(" ");
-        return Err(CliExitCode::Usage.because(format!(
+        return Err(CliExitCode::Usage.with_message(format!(
             "`append` takes one file. To append words: echo {words} | sequor append. To append several files: \
              cat {words} | sequor append"
         )));
@@ -297,27 +297,33 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
             "the value is empty. Unset the variable, or set it to a producer name",
         ));
     }
-    let (input, bytes) = open(args.file()).await?;
+    let (input, bytes) = open_input(args.input_file()).await?;
     let mut input_records = InputReader::new(BufReader::with_capacity(READ_BYTES, input), args.form.clone())
         .with_policy(args.input_policy())
         .with_topic(args.topic.as_deref());
     let client = connection::connect(global).await?;
     if let Some(end) = args.expect_end.or(args.expect_offset) {
         let topic = args.topic.as_deref().filter(|_| args.expect_offset.is_some());
-        return conditional::append(client, &mut input_records, topic, protocol::Offset(end)).await;
+        return conditional::append_at_expected_offset(
+            client,
+            &mut input_records,
+            topic,
+            protocol::Offset(end),
+        )
+        .await;
     }
     let opening = prepare_append(&args, (name.as_deref(), global), &client, &mut input_records);
-    let PreparedAppend { producer, compared, mut written } =
+    let PreparedAppend { producer, records_compared, written_records: mut written } =
         cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, opening).await?;
     let record_noun = input_records.record_noun();
     let run = AppendInvocation {
         producer: name.clone().unwrap_or_else(|| format!("#{}", producer.initial_state().id)),
-        noun: input_records.record_noun(),
-        identity: (producer.initial_state().id, producer.epoch()),
-        already_written: written.as_ref().map_or(producer.initial_state().next.0, |all| {
-            all.count() + all.trimmed(producer.initial_state())
+        record_noun: input_records.record_noun(),
+        producer_id_and_epoch: (producer.initial_state().id, producer.epoch()),
+        records_already_written: written.as_ref().map_or(producer.initial_state().next.0, |all| {
+            all.read_count() + all.trimmed_count(producer.initial_state())
         }),
-        compared,
+        records_compared,
         skipped: input_records.skipped(),
         mode: match name {
             None => AppendMode::Anonymous,
@@ -329,17 +335,23 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
     let ack_tracker = AckTracker::new(run.clone(), bytes, args.output);
     let mut interruptions = ShutdownSignalListener::listen()?;
     let (stop, stopped) = watch::channel(None);
-    let source =
-        RecordSource { input_records: &mut input_records, written: written.as_mut(), carried_over: None };
-    let writing = write(&args, source, (&client, producer), (run, ack_tracker), stopped);
+    let source = RecordSource {
+        input_records: &mut input_records,
+        written_records: written.as_mut(),
+        overflow_record: None,
+    };
+    let writing = append_input(&args, source, (&client, producer), (run, ack_tracker), stopped);
     tokio::select! {
         written = cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, writing) => written?,
         abandoned = handle_signals(&mut interruptions, &stop, record_noun) => return Err(abandoned),
     }
-    if let Some(left @ 1..) = written.as_ref().map(WrittenRecords::unmatched) {
-        buffered_stdout::notice(
+    if let Some(left @ 1..) = written.as_ref().map(WrittenRecords::unmatched_count) {
+        buffered_stdout::print_notice(
             "sequor",
-            &format!("the producer has {} that this input does not contain", plain_count(left, "record")),
+            &format!(
+                "the producer has {} that this input does not contain",
+                format_plain_count(left, "record")
+            ),
         );
     }
     client.close_without_flush().await;
@@ -347,20 +359,20 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
 }
 
 /// Appends the input until it ends or a signal stops the run. Then waits for the outcome of every batch.
-async fn write<R: AsyncBufRead + Unpin>(
+async fn append_input<R: AsyncBufRead + Unpin>(
     args: &AppendArgs,
     mut source: RecordSource<'_, R>,
     (client, producer): (&Client, sequor_client::Producer),
     (run, mut ack_tracker): (AppendInvocation, AckTracker),
     stopped: watch::Receiver<Option<ShutdownSignal>>,
 ) -> Result<(), CliError> {
-    let (in_flight_tx, in_flight_rx) = mpsc::channel(args.in_flight());
-    let mut writer = BatchSender { client, producer, sent: 0, sent_in_earlier_sessions: 0 };
+    let (in_flight_tx, in_flight_rx) = mpsc::channel(args.max_batches_in_flight());
+    let mut writer = BatchSender { client, producer, records_sent: 0, sent_in_earlier_sessions: 0 };
     let (sent, confirmed) = tokio::join!(
-        send(args, &mut source, &mut writer, in_flight_tx, stopped),
+        send_batches(args, &mut source, &mut writer, in_flight_tx, stopped),
         ack_tracker.run(in_flight_rx, client)
     );
-    ack_tracker.print_summary(source.written.map_or(0, |written| written.unmatched()));
+    ack_tracker.print_summary(source.written_records.map_or(0, |written| written.unmatched_count()));
     let BatchSender { producer, sent_in_earlier_sessions: earlier, .. } = writer;
     if args.acks != Acks::Quorum {
         // With `--acks leader` or `none`, only `flush` reports the final outcome. Its lost-batch error is more specific
@@ -368,7 +380,7 @@ async fn write<R: AsyncBufRead + Unpin>(
         let flushed = producer.flush().await;
         if let Some(lost) = producer.take_lost().await?.into_iter().next() {
             let (first, last) = (lost.first.plus(earlier), lost.last.plus(earlier));
-            return Err(AckTracker::lost(&run, LostRecordRange { first, last, ..lost }));
+            return Err(AckTracker::lost_records_error(&run, LostRecordRange { first, last, ..lost }));
         }
         if confirmed.is_ok() {
             flushed?;
@@ -376,8 +388,8 @@ async fn write<R: AsyncBufRead + Unpin>(
     }
     // A failed batch takes precedence over a read error, because its outcome may be unknown.
     confirmed?;
-    match sent.map_err(|failure| ack_tracker.with_progress(failure))? {
-        Some(interruption) => Err(ack_tracker.interrupted(interruption)),
+    match sent.map_err(|failure| ack_tracker.add_progress_to_error(failure))? {
+        Some(interruption) => Err(ack_tracker.interrupted_error(interruption)),
         None => Ok(()),
     }
 }
@@ -392,7 +404,7 @@ async fn handle_signals(
     let second = match timeout(SHUTDOWN_NOTICE_DELAY, interruptions.next()).await {
         Ok(second) => second,
         Err(_still_writing) => {
-            stderr::line(&format!(
+            stderr::write_line(&format!(
                 "waiting for the {noun}s in flight to be acknowledged; press Ctrl-C again to exit immediately"
             ));
             interruptions.next().await
@@ -410,7 +422,7 @@ struct BatchSender<'a> {
     client: &'a Client,
     producer: sequor_client::Producer,
     /// Number of records sent in all sessions. `sent_in_earlier_sessions` counts only those of expired sessions.
-    sent: u64,
+    records_sent: u64,
     sent_in_earlier_sessions: u64,
 }
 
@@ -419,10 +431,11 @@ impl BatchSender<'_> {
         if !self.producer.is_alive().await? {
             // No record may be appended after one whose outcome is unknown.
             self.producer.flush().await?;
-            self.producer = args.configure_producer(self.client.session(SESSION_TTL)).open().await?;
-            self.sent_in_earlier_sessions = self.sent;
+            self.producer =
+                args.configure_producer(self.client.anonymous_producer(SESSION_TTL)).open().await?;
+            self.sent_in_earlier_sessions = self.records_sent;
         }
-        self.sent += batch.count() as u64;
+        self.records_sent += batch.record_count() as u64;
         Ok(self.producer.send_batch(batch).await?)
     }
 }
@@ -431,9 +444,9 @@ impl BatchSender<'_> {
 struct PreparedAppend {
     producer: sequor_client::Producer,
     /// Number of the producer's newest records that were compared with the input.
-    compared: u64,
+    records_compared: u64,
     /// With `--missing`: the producer's records, against which each input record is checked.
-    written: Option<WrittenRecords>,
+    written_records: Option<WrittenRecords>,
 }
 
 /// Opens the named producer after comparing its records with the input, or opens an anonymous producer.
@@ -444,61 +457,69 @@ async fn prepare_append<R: AsyncBufRead + Unpin>(
     input_records: &mut InputReader<R>,
 ) -> Result<PreparedAppend, CliError> {
     let Some(name) = name else {
-        let producer = args.configure_producer(client.session(SESSION_TTL)).open().await?;
-        return Ok(PreparedAppend { producer, compared: 0, written: None });
+        let producer = args.configure_producer(client.anonymous_producer(SESSION_TTL)).open().await?;
+        return Ok(PreparedAppend { producer, records_compared: 0, written_records: None });
     };
     let request_timeout = global.request_timeout.get()?;
     let history = (args.verify || args.missing).then(|| ProducerRecordReader::new(client, request_timeout));
-    let (noun, skipped, written) =
+    let (record_noun, skipped, written_records) =
         (input_records.record_noun(), input_records.skipped(), args.missing.then(WrittenRecords::default));
     let mut checker = ResumeCheck {
         client,
         producer: name,
         topic: args.topic.as_deref(),
         request_timeout,
-        noun,
+        record_noun,
         skipped,
         history,
-        written,
+        written_records,
     };
     let mut compared_from = None;
     if !args.continues
-        && let Some(producer_info) = client.lookup(name).await?
+        && let Some(producer_info) = client.producers().get(name).await?
     {
-        checker.catch_up(input_records, &producer_info).await?;
+        checker.match_input_against_log(input_records, &producer_info).await?;
         compared_from = Some(producer_info.batches.first().map_or(producer_info.next, |batch| batch.first).0);
     }
     let opened = args.configure_producer(client.producer(name)).keep_sequence().open().await;
     let producer = opened.context(|| format!("cannot write as producer {name:?}"))?;
     if !args.continues {
-        checker.catch_up(input_records, producer.initial_state()).await?;
+        checker.match_input_against_log(input_records, producer.initial_state()).await?;
     }
-    if let Some(mut written) = checker.written {
-        match written.trimmed(producer.initial_state()) {
-            0 => written.verify_same_input(input_records, name).await?,
-            trimmed => written.skip_trimmed(input_records, trimmed, name).await?,
+    if let Some(mut written_records) = checker.written_records {
+        match written_records.trimmed_count(producer.initial_state()) {
+            0 => written_records.verify_same_input(input_records, name).await?,
+            trimmed => written_records.skip_trimmed(input_records, trimmed, name).await?,
         }
-        return Ok(PreparedAppend { producer, compared: written.count(), written: Some(written) });
+        return Ok(PreparedAppend {
+            producer,
+            records_compared: written_records.read_count(),
+            written_records: Some(written_records),
+        });
     }
     let already_written = producer.initial_state().next.0;
     let from = if args.verify { 0 } else { compared_from.unwrap_or(0) };
-    Ok(PreparedAppend { producer, compared: already_written - from.min(already_written), written: None })
+    Ok(PreparedAppend {
+        producer,
+        records_compared: already_written - from.min(already_written),
+        written_records: None,
+    })
 }
 
 /// Opens the input. Also returns its size in bytes if it is a file.
-async fn open(file: Option<&Path>) -> Result<(Box<dyn AsyncRead + Unpin>, Option<u64>), CliError> {
+async fn open_input(file: Option<&Path>) -> Result<(Box<dyn AsyncRead + Unpin>, Option<u64>), CliError> {
     let Some(path) = file else {
         hint_if_interactive();
         return Ok((Box::new(stdin()), None));
     };
     let open_error = |error: io::Error| match error.kind() {
         // The argument may be text that the user wants to append.
-        io::ErrorKind::NotFound => CliExitCode::Error.because(format!(
+        io::ErrorKind::NotFound => CliExitCode::Error.with_message(format!(
             "there is no file {}. To append the words themselves: echo {} | sequor append",
             sanitize_path(path),
-            shell_quoting::quote(path)
+            shell_quoting::quote_path(path)
         )),
-        _ => CliExitCode::Error.because(format!("cannot open {}", path.display())).caused_by(&error),
+        _ => CliExitCode::Error.with_message(format!("cannot open {}", path.display())).caused_by(&error),
     };
     let file = File::open(path).await.map_err(open_error)?;
     let metadata = file.metadata().await.map_err(open_error)?;
@@ -512,7 +533,7 @@ async fn open(file: Option<&Path>) -> Result<(Box<dyn AsyncRead + Unpin>, Option
 /// Prints a hint if the command is reading from a terminal.
 fn hint_if_interactive() {
     if io::stdin().is_terminal() && io::stderr().is_terminal() {
-        stderr::line("reading from the terminal; press Ctrl-D at the start of a line to finish");
+        stderr::write_line("reading from the terminal; press Ctrl-D at the start of a line to finish");
     }
 }
 
@@ -524,17 +545,17 @@ struct ResumeCheck<'a> {
     topic: Option<&'a str>,
     request_timeout: Duration,
     /// The noun for an input record in messages: "line" or "record".
-    noun: &'static str,
+    record_noun: &'static str,
     skipped: SkippedRecords,
     /// The producer's whole history, with `--verify` or `--missing`.
     history: Option<ProducerRecordReader<'a>>,
     /// The part of the history that `--missing` has read so far.
-    written: Option<WrittenRecords>,
+    written_records: Option<WrittenRecords>,
 }
 
 impl ResumeCheck<'_> {
     /// Determines which input records are already in the log, given the producer's state `producer_info`.
-    async fn catch_up<R: AsyncBufRead + Unpin>(
+    async fn match_input_against_log<R: AsyncBufRead + Unpin>(
         &mut self,
         input_records: &mut InputReader<R>,
         producer_info: &ProducerInfo,
@@ -543,13 +564,13 @@ impl ResumeCheck<'_> {
         if producer_info.retired {
             return Ok(());
         }
-        if let (Some(written), Some(history)) = (&mut self.written, &mut self.history) {
-            written.read(history, producer_info).await?;
-            if written.count() > 0 || written.trimmed(producer_info) == 0 {
+        if let (Some(written), Some(history)) = (&mut self.written_records, &mut self.history) {
+            written.read_new_records(history, producer_info).await?;
+            if written.read_count() > 0 || written.trimmed_count(producer_info) == 0 {
                 return Ok(());
             }
             // All of the producer's records were trimmed, but the brokers still have the digests of its newest batches.
-            (self.written, self.history) = (None, None);
+            (self.written_records, self.history) = (None, None);
         }
         self.skip_written(input_records, producer_info).await
     }
@@ -560,10 +581,10 @@ impl ResumeCheck<'_> {
         input_records: &mut InputReader<R>,
         producer_info: &ProducerInfo,
     ) -> Result<(), CliError> {
-        let (noun, producer) = (self.noun, self.producer);
+        let (noun, producer) = (self.record_noun, self.producer);
         let from = protocol::Sequence(input_records.next_sequence());
         let mut input_check = ResumeVerifier::new(producer_info, from).map_err(|aborted| {
-            CliExitCode::Precondition.because(format!(
+            CliExitCode::Precondition.with_message(format!(
                 "input {noun}s {} to {} can never be written in their original order: producer {producer:?} has \
                  aborted their sequence numbers. Nothing was written. Add --missing to append each {noun} that the \
                  producer has not written",
@@ -573,10 +594,10 @@ impl ResumeCheck<'_> {
         })?;
         while input_records.next_sequence() < producer_info.next.0 {
             let Some(input_record) = input_records.next().await? else {
-                return Err(CliExitCode::Precondition.because(format!(
+                return Err(CliExitCode::Precondition.with_message(format!(
                     "the input has changed: it ends after {}, but producer {producer:?} has written {}. Nothing was \
                      written. {}",
-                    plain_count(input_records.next_sequence(), noun),
+                    format_plain_count(input_records.next_sequence(), noun),
                     producer_info.next,
                     self.changed_input_hint()
                 )));
@@ -591,11 +612,11 @@ impl ResumeCheck<'_> {
                 }
             };
             let written = history.next(producer_info).await?.filter(|written| written.sequence.0 == number);
-            match written.map(|written| (written.offset, as_written(written))) {
+            match written.map(|written| (written.offset, to_original_record(written))) {
                 Some((_, written)) if is_same_record(&input_record, &written) => {}
                 Some((offset, written)) => return Err(self.mismatch_error(number, offset, &written)),
                 None => {
-                    return Err(CliExitCode::Precondition.because(format!(
+                    return Err(CliExitCode::Precondition.with_message(format!(
                         "the log has no record of producer {producer:?} with sequence {number}, which was aborted or \
                          trimmed: the input cannot be compared with everything that the producer wrote. Nothing was \
                          written"
@@ -608,9 +629,9 @@ impl ResumeCheck<'_> {
 
     /// Reads the mismatching batch from the log, and returns an error that names the first input record that differs.
     async fn locate_mismatch(&self, mismatch: &BatchMismatch) -> Result<CliError, CliError> {
-        let (BatchMetadata { first, offset, count, .. }, noun) = (mismatch.batch, self.noun);
+        let (BatchMetadata { first, offset, count, .. }, noun) = (mismatch.batch, self.record_noun);
         if offset < self.client.end().await?.first {
-            return Ok(CliExitCode::Precondition.because(format!(
+            return Ok(CliExitCode::Precondition.with_message(format!(
                 "the input has changed: between {noun} {} and {noun} {} it differs from what producer {:?} wrote, \
                  and those records have been trimmed. Nothing was written. {}",
                 self.skipped.input_position(first.0 + 1),
@@ -622,7 +643,9 @@ impl ResumeCheck<'_> {
         let mut tail = self.client.tail(offset).await?;
         let mut written = Vec::new();
         while written.len() < count as usize {
-            written.push(as_written(connection::with_timeout(self.request_timeout, tail.recv()).await??));
+            written.push(to_original_record(
+                connection::with_timeout(self.request_timeout, tail.recv()).await??,
+            ));
         }
         // If all keys and values match, the difference must be in a timestamp or a header.
         let at = (first_difference(&mismatch.records, &written) as u64).min(u64::from(count) - 1);
@@ -642,10 +665,10 @@ impl ResumeCheck<'_> {
             }
             _ => String::new(),
         };
-        CliExitCode::Precondition.because(format!(
+        CliExitCode::Precondition.with_message(format!(
             "the input has changed: {} {} is not what producer {:?} wrote as sequence {number} (offset \
              {offset}){cut}. Nothing was written. {}",
-            self.noun,
+            self.record_noun,
             self.skipped.input_position(number + 1),
             self.producer,
             self.changed_input_hint()
@@ -658,7 +681,7 @@ impl ResumeCheck<'_> {
             "If this is the same import with additional {0}s, and --topic and --key-separator are unchanged, add \
              --missing: it appends each missing {0} once. A new producer would write all {0}s, including those already \
              in the log",
-            self.noun
+            self.record_noun
         )
     }
 }
@@ -667,18 +690,18 @@ impl ResumeCheck<'_> {
 struct RecordSource<'a, R> {
     input_records: &'a mut InputReader<R>,
     /// With `--missing`: the producer's records, against which each input record is checked.
-    written: Option<&'a mut WrittenRecords>,
+    written_records: Option<&'a mut WrittenRecords>,
     /// A record that did not fit into the previous batch.
-    carried_over: Option<Record>,
+    overflow_record: Option<Record>,
 }
 
 impl<R: AsyncBufRead + Unpin> RecordSource<'_, R> {
     /// Like [`InputReader::next`], but skips the records that `--missing` finds in the log.
     async fn next(&mut self) -> Result<Option<Record>, CliError> {
-        if let Some(input_record) = self.carried_over.take() {
+        if let Some(input_record) = self.overflow_record.take() {
             return Ok(Some(input_record));
         }
-        match &mut self.written {
+        match &mut self.written_records {
             Some(written) => written.next_missing(self.input_records).await,
             None => self.input_records.next().await,
         }
@@ -686,7 +709,7 @@ impl<R: AsyncBufRead + Unpin> RecordSource<'_, R> {
 }
 
 /// Sends the input in batches until it ends, a batch fails, or a signal stops the run. Returns that signal, if any.
-async fn send<R: AsyncBufRead + Unpin>(
+async fn send_batches<R: AsyncBufRead + Unpin>(
     args: &AppendArgs,
     source: &mut RecordSource<'_, R>,
     writer: &mut BatchSender<'_>,
@@ -699,7 +722,7 @@ async fn send<R: AsyncBufRead + Unpin>(
         let mut builder =
             BatchBuilder::with_limits(batch, writer.producer.batch_bytes()).with_codec(args.codec());
         let fill_result = tokio::select! {
-            filled = fill(&mut builder, source) => filled,
+            filled = fill_batch(&mut builder, source) => filled,
             () = in_flight_tx.closed() => return Ok(None),
             // Send the records that were read completely, and drop a partial one.
             Ok(found) = stopped.wait_for(Option::is_some) => {
@@ -708,10 +731,10 @@ async fn send<R: AsyncBufRead + Unpin>(
             }
         };
         if !builder.is_empty() {
-            let (read, records) = (source.input_records.bytes_read(), builder.count() as u32);
+            let (read, record_count) = (source.input_records.bytes_read(), builder.record_count() as u32);
             let acknowledgement = Some(writer.send(args, builder).await?).filter(|_| args.acks != Acks::None);
             if in_flight_tx
-                .send(InFlightBatch { acknowledgement, records, input_bytes_read: read })
+                .send(InFlightBatch { acknowledgement, record_count, input_bytes_read: read })
                 .await
                 .is_err()
             {
@@ -734,7 +757,7 @@ enum FillOutcome {
 
 /// Fills a batch until it is full or no input is ready. Slow input is therefore sent without delay, and fast input
 /// forms larger batches while earlier ones are in flight.
-async fn fill<R: AsyncBufRead + Unpin>(
+async fn fill_batch<R: AsyncBufRead + Unpin>(
     builder: &mut BatchBuilder,
     source: &mut RecordSource<'_, R>,
 ) -> Result<FillOutcome, CliError> {
@@ -748,7 +771,7 @@ async fn fill<R: AsyncBufRead + Unpin>(
         match builder.push(&input_record) {
             Ok(()) => {}
             Err(BatchPushError::Full) => {
-                source.carried_over = Some(input_record);
+                source.overflow_record = Some(input_record);
                 return Ok(FillOutcome::Full);
             }
             Err(BatchPushError::Record(rejection)) => return Err(AppendError::Record(rejection).into()),

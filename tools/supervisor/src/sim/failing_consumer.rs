@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::{CheckResult, ms};
+use super::{CheckResult, random_duration_ms};
 use crate::restart_policy::{self, CommandFailureCause, DeadLetterPolicy, RestartBackoffState};
 
 const RECORDS: usize = 200;
@@ -30,8 +30,8 @@ pub(super) fn run(seed: u64) -> CheckResult {
         max_attempts: random.random_range(1..4),
         max_consecutive: random.random_range(2..12),
     };
-    let outage_start = ms(&mut random, 0..5000);
-    let outage = outage_start..outage_start + ms(&mut random, 0..3_600_000);
+    let outage_start = random_duration_ms(&mut random, 0..5000);
+    let outage = outage_start..outage_start + random_duration_ms(&mut random, 0..3_600_000);
     // The outage never overlaps a bad record: at the consecutive dead-letter limit, the two are indistinguishable.
     let bad = [random.random_range(150..170), random.random_range(180..RECORDS)];
     let (mut now, mut group, mut restarts) =
@@ -45,14 +45,14 @@ pub(super) fn run(seed: u64) -> CheckResult {
             restarts = RestartBackoffState::new(group.failures > 0);
         }
         now += START_TIME;
-        let end = group.position.saturating_add(restarts.record_limit()).min(RECORDS);
+        let end = group.position.saturating_add(restarts.max_records_per_process()).min(RECORDS);
         while group.position < end && !outage.contains(&now) && !bad.contains(&group.position) {
             (group.position, group.failures, group.consecutive_dead_letters) = (group.position + 1, 0, 0);
             now += TIME_PER_RECORD;
         }
         match end - group.position {
             0 => restarts.on_success(),
-            remaining => now += group.fail(&mut restarts, policy, remaining),
+            remaining => now += group.handle_command_failure(&mut restarts, policy, remaining),
         }
     }
     let good = group.dead_letters.iter().filter(|record| !bad.contains(record)).count();
@@ -64,7 +64,7 @@ pub(super) fn run(seed: u64) -> CheckResult {
 
 impl Group {
     /// Handles a failure of the command with `remaining` records left. Returns the backoff.
-    fn fail(
+    fn handle_command_failure(
         &mut self,
         restarts: &mut RestartBackoffState,
         policy: DeadLetterPolicy,

@@ -12,7 +12,7 @@ use super::{
     CheckResult,
     cluster::{ClusterModel, JOBS, STEP},
     machine::{COMMAND_TIMEOUT, SimMachine},
-    ms,
+    random_duration_ms,
 };
 use crate::{
     KILL_TIMEOUT, TimeSinceBoot, UnixSignal,
@@ -80,12 +80,12 @@ pub(super) fn run(seed: u64) -> CheckResult {
     let on_signal = match random.random_range(0..3) {
         0 => SignalPolicy::Forward,
         1 => SignalPolicy::ShutdownAfter(Duration::ZERO),
-        _ => SignalPolicy::ShutdownAfter(ms(&mut random, 0..3000)),
+        _ => SignalPolicy::ShutdownAfter(random_duration_ms(&mut random, 0..3000)),
     };
     let config = SupervisorConfig { max_slots: random.random_range(1..=JOBS), on_signal };
     let share = random.random_range(0..=4);
     let faults: Vec<_> = ALL_FAULTS.into_iter().filter(|_| random.random_ratio(share, 4)).collect();
-    let cluster = ClusterModel::new(ms(&mut random, 2000..5000), faults.is_empty());
+    let cluster = ClusterModel::new(random_duration_ms(&mut random, 2000..5000), faults.is_empty());
     let mut world = World { now: TimeSinceBoot::ZERO, random, config, cluster, machines: Default::default() };
     while world.now < RUN_DURATION {
         world.now += STEP;
@@ -104,16 +104,19 @@ pub(super) fn run(seed: u64) -> CheckResult {
 
 impl World {
     fn inject(&mut self, fault: Fault) {
-        let (now, until) = (self.now, self.now + ms(&mut self.random, 0..FAULT_MS_MAX));
+        let (now, until) = (self.now, self.now + random_duration_ms(&mut self.random, 0..FAULT_MS_MAX));
         let (at, pick) = (self.random.random_range(0..MACHINES), self.random.random_range(0..JOBS));
         let machine = &mut self.machines[at];
-        let (is_watched, is_connected) = (machine.is_watched(now), machine.is_connected(now, &self.cluster));
+        let (is_watched, is_connected) =
+            (machine.has_working_watchdogs(now), machine.is_connected(now, &self.cluster));
         let is_awake = now >= machine.frozen_until.max(machine.suspended_until);
-        let tree = machine.trees.get_mut(pick).filter(|tree| is_awake && !tree.is_reaped);
+        let tree = machine.process_trees.get_mut(pick).filter(|tree| is_awake && !tree.is_reaped);
         match (fault, tree) {
-            (Fault::StopWatchdog, Some(tree)) => tree.is_stopped = true,
+            (Fault::StopWatchdog, Some(tree)) => tree.is_watchdog_stopped = true,
             // Back-to-back hangs would act as one fault that is too long (seed 32280).
-            (Fault::HangWatchdog, Some(tree)) if now >= tree.hangs_until + STEP => tree.hangs_until = until,
+            (Fault::HangWatchdog, Some(tree)) if now >= tree.watchdog_hangs_until + STEP => {
+                tree.watchdog_hangs_until = until;
+            }
             (Fault::KillWatchdog, Some(tree)) => tree.kill_watchdog(),
             (Fault::Cancel, Some(tree)) => {
                 let event =
@@ -128,7 +131,7 @@ impl World {
             (Fault::ClusterDown, _) => self.cluster.down_until = until,
             (Fault::StuckLog, _) => machine.log_blocked_until = until,
             // Never deny access to the first machine, so that one machine can always run jobs.
-            (Fault::DenyAccess, _) if at > 0 => machine.is_rejected = true,
+            (Fault::DenyAccess, _) if at > 0 => machine.is_access_revoked = true,
             (Fault::Signal, _) if is_awake => {
                 machine.handle(now, SupervisorEvent::Signal(UnixSignal::Terminate, false));
             }
@@ -145,20 +148,20 @@ impl World {
     fn check_invariants(&mut self) -> CheckResult {
         let (now, mut running) = (self.now, [0; JOBS]);
         for machine in &mut self.machines {
-            for tree in machine.trees.iter_mut().filter(|tree| tree.is_running()) {
+            for tree in machine.process_trees.iter_mut().filter(|tree| tree.is_running()) {
                 // A suspended command does not count as running. But if it no longer holds its lock, its exit code
                 // becomes invalid.
                 running[tree.job] += usize::from(now >= machine.suspended_until);
-                tree.is_tainted |= self.cluster.locks[tree.job] != Some(tree.lease);
+                tree.is_exit_code_invalid |= self.cluster.lock_holder_leases[tree.job] != Some(tree.lease);
             }
         }
         if let Some(job) = running.iter().position(|commands| *commands > 1) {
             return Err(format!("TWO COMMANDS under the lock of job {job} at {now:?}"));
         }
         if self.machines.iter().any(|machine| machine.can_start_job(now, &self.cluster, self.config)) {
-            self.cluster.wait_times.iter_mut().for_each(|waited| *waited += STEP);
+            self.cluster.job_wait_times.iter_mut().for_each(|waited| *waited += STEP);
         }
-        match self.cluster.wait_times.iter().position(|waited| *waited > PROGRESS_TIMEOUT) {
+        match self.cluster.job_wait_times.iter().position(|waited| *waited > PROGRESS_TIMEOUT) {
             Some(job) => Err(format!("NO PROGRESS on job {job} at {now:?}, although a machine could run it")),
             None => Ok(()),
         }

@@ -24,13 +24,13 @@ pub(super) struct SimLeaseHolder {
     next_tick: Option<TimeSinceBoot>,
     /// The job in each slot, and whether its command has ended.
     pub(super) jobs: BTreeMap<ConcurrencySlotId, (usize, bool)>,
-    has_warned_full: bool,
+    has_warned_slots_full: bool,
 }
 
 #[derive(Default)]
 pub(super) struct SimMachine {
     pub(super) holder: Option<SimLeaseHolder>,
-    pub(super) trees: Vec<ProcessTree>,
+    pub(super) process_trees: Vec<ProcessTree>,
     /// Until this time the holder is frozen, while its watchdogs and commands keep running.
     pub(super) frozen_until: TimeSinceBoot,
     /// Until this time the whole machine is suspended.
@@ -39,12 +39,12 @@ pub(super) struct SimMachine {
     /// Until this time the holder's log output is not drained, so in the worst case logging blocks.
     pub(super) log_blocked_until: TimeSinceBoot,
     /// Whether the holder's ACL rule was removed. It can still renew and release its lease.
-    pub(super) is_rejected: bool,
+    pub(super) is_access_revoked: bool,
 }
 
 /// Returns the time until which a lease that is renewed at `now` is guaranteed valid, as the client library computes
 /// it.
-fn valid_until(now: TimeSinceBoot, ttl: Duration) -> TimeSinceBoot {
+fn lease_valid_until(now: TimeSinceBoot, ttl: Duration) -> TimeSinceBoot {
     now + ttl - ttl / 50
 }
 
@@ -63,7 +63,9 @@ impl SimMachine {
     ) -> bool {
         let has_capacity =
             |it: &SimLeaseHolder| it.supervisor.stop_reason().is_none() && it.jobs.len() < config.max_slots;
-        self.is_connected(now, cluster) && !self.is_rejected && self.holder.as_ref().is_none_or(has_capacity)
+        self.is_connected(now, cluster)
+            && !self.is_access_revoked
+            && self.holder.as_ref().is_none_or(has_capacity)
     }
 
     /// Passes an event to the holder's supervisor.
@@ -76,7 +78,7 @@ impl SimMachine {
 
     pub(super) fn end_holder(&mut self) {
         self.holder = None;
-        self.trees.iter_mut().for_each(ProcessTree::orphan);
+        self.process_trees.iter_mut().for_each(ProcessTree::orphan_watchdog);
     }
 
     pub(super) fn step(
@@ -96,8 +98,8 @@ impl SimMachine {
             self.reap_watchdogs(now);
             self.drive_supervisor(now, cluster, config)?;
         }
-        self.trees.iter_mut().try_for_each(|tree| tree.step(now, random))?;
-        self.trees.retain(|tree| !tree.is_reaped || tree.is_running() || tree.has_watchdog());
+        self.process_trees.iter_mut().try_for_each(|tree| tree.step(now, random))?;
+        self.process_trees.retain(|tree| !tree.is_reaped || tree.is_running() || tree.has_watchdog());
         Ok(())
     }
 
@@ -108,15 +110,15 @@ impl SimMachine {
         cluster: &mut ClusterModel,
         config: SupervisorConfig,
     ) {
-        let ttl = cluster.ttl;
+        let ttl = cluster.lease_ttl;
         let Some(holder) = &mut self.holder else {
-            self.holder = (!self.is_rejected).then(|| SimLeaseHolder {
-                supervisor: Supervisor::new(config, ttl, valid_until(now, ttl)),
-                lease: cluster.grant(),
+            self.holder = (!self.is_access_revoked).then(|| SimLeaseHolder {
+                supervisor: Supervisor::new(config, ttl, lease_valid_until(now, ttl)),
+                lease: cluster.grant_lease(),
                 renew_at: now + ttl / 3,
                 next_tick: Some(now),
                 jobs: BTreeMap::new(),
-                has_warned_full: false,
+                has_warned_slots_full: false,
             });
             return;
         };
@@ -124,12 +126,12 @@ impl SimMachine {
         if now >= holder.renew_at {
             holder.renew_at = now + ttl / 3;
             events.push(if cluster.renew(holder.lease) {
-                SupervisorEvent::Renewed(valid_until(now, ttl))
+                SupervisorEvent::Renewed(lease_valid_until(now, ttl))
             } else {
                 SupervisorEvent::Lost
             });
         }
-        if self.is_rejected {
+        if self.is_access_revoked {
             events.push(SupervisorEvent::Rejected);
         } else {
             for (slot, (job, _)) in holder.jobs.extract_if(.., |_, (_, has_ended)| *has_ended) {
@@ -143,7 +145,7 @@ impl SimMachine {
     /// Notifies the supervisor of watchdogs that have exited.
     fn reap_watchdogs(&mut self, now: TimeSinceBoot) {
         let mut events = Vec::new();
-        for tree in self.trees.iter_mut().filter(|tree| !tree.has_watchdog() && !tree.is_reaped) {
+        for tree in self.process_trees.iter_mut().filter(|tree| !tree.has_watchdog() && !tree.is_reaped) {
             if tree.exit_message.is_none() {
                 tree.kill_orphans();
             }
@@ -160,11 +162,11 @@ impl SimMachine {
         cluster: &mut ClusterModel,
         config: SupervisorConfig,
     ) -> CheckResult {
-        let may_claim = self.is_connected(now, cluster) && !self.is_rejected;
+        let may_claim = self.is_connected(now, cluster) && !self.is_access_revoked;
         let Some(holder) = &mut self.holder else { return Ok(()) };
         let mut is_before_next_tick = holder.next_tick.is_none_or(|at| now < at);
         let mut is_full = false;
-        if let Some(job) = cluster.free_job(holder.lease).filter(|_| may_claim) {
+        if let Some(job) = cluster.next_unlocked_job(holder.lease).filter(|_| may_claim) {
             is_before_next_tick = false;
             match holder.supervisor.acquire_slot(now) {
                 Some(slot) => {
@@ -172,9 +174,13 @@ impl SimMachine {
                     holder.jobs.insert(slot, (job, false));
                     let until = holder
                         .supervisor
-                        .start(now, slot, Some(COMMAND_TIMEOUT))
+                        .start_command(now, slot, Some(COMMAND_TIMEOUT))
                         .expect("the slot was just acquired");
-                    self.trees.push(ProcessTree::new((holder.lease, slot, job), cluster.ttl, until));
+                    self.process_trees.push(ProcessTree::new(
+                        (holder.lease, slot, job),
+                        cluster.lease_ttl,
+                        until,
+                    ));
                 }
                 None => {
                     is_full =
@@ -191,7 +197,9 @@ impl SimMachine {
             self.execute(action, now, cluster)?;
         }
         match &self.holder {
-            Some(holder) if is_full && !holder.has_warned_full => Err(format!("MISSING WARNING at {now:?}")),
+            Some(holder) if is_full && !holder.has_warned_slots_full => {
+                Err(format!("MISSING WARNING at {now:?}"))
+            }
             _ => Ok(()),
         }
     }
@@ -202,22 +210,24 @@ impl SimMachine {
         now: TimeSinceBoot,
         cluster: &mut ClusterModel,
     ) -> CheckResult {
-        let (is_connected, is_watched) = (self.is_connected(now, cluster), self.is_watched(now));
+        let (is_connected, is_watched) = (self.is_connected(now, cluster), self.has_working_watchdogs(now));
         let holder = self.holder.as_mut().expect("the holder emitted the action");
         let lease = holder.lease;
         let is_at = |slot| move |tree: &&mut ProcessTree| (tree.lease, tree.slot) == (lease, slot);
         match action {
             SupervisorAction::Send(slot, message) => {
-                self.trees.iter_mut().filter(is_at(slot)).for_each(|tree| tree.send(message));
+                self.process_trees.iter_mut().filter(is_at(slot)).for_each(|tree| tree.send(message));
             }
-            SupervisorAction::Kill(slot) => self.trees.iter_mut().filter(is_at(slot)).for_each(|tree| {
-                tree.kill_watchdog();
-                tree.kill_orphans();
-            }),
+            SupervisorAction::Kill(slot) => {
+                self.process_trees.iter_mut().filter(is_at(slot)).for_each(|tree| {
+                    tree.kill_watchdog();
+                    tree.kill_orphans();
+                });
+            }
             SupervisorAction::Ended(slot, ending) => {
                 holder.jobs.entry(slot).and_modify(|(_, has_ended)| *has_ended = true);
                 if ending == CommandOutcome::Code(0)
-                    && self.trees.iter_mut().filter(is_at(slot)).any(|tree| tree.is_tainted)
+                    && self.process_trees.iter_mut().filter(is_at(slot)).any(|tree| tree.is_exit_code_invalid)
                 {
                     return Err(format!("FALSE SUCCESS at {now:?}"));
                 }
@@ -226,7 +236,7 @@ impl SimMachine {
                 }
             }
             SupervisorAction::Warn(warning) => {
-                holder.has_warned_full |= matches!(warning, SupervisorWarning::Full(_));
+                holder.has_warned_slots_full |= matches!(warning, SupervisorWarning::Full(_));
                 if is_watched {
                     self.frozen_until = self.frozen_until.max(self.log_blocked_until);
                 }
@@ -243,7 +253,7 @@ impl SimMachine {
     }
 
     /// Returns whether the watchdogs would terminate all commands even without the lease holder.
-    pub(super) fn is_watched(&self, now: TimeSinceBoot) -> bool {
-        self.trees.iter().all(|tree| tree.is_watched(now))
+    pub(super) fn has_working_watchdogs(&self, now: TimeSinceBoot) -> bool {
+        self.process_trees.iter().all(|tree| tree.has_working_watchdog(now))
     }
 }

@@ -53,7 +53,7 @@ const INJECTED_BUGS: [(Bug, &str); 9] = [
 /// The result of a check. The error describes the violation.
 type CheckResult = Result<(), String>;
 
-fn ms(random: &mut ChaCha8Rng, range: Range<u64>) -> Duration {
+fn random_duration_ms(random: &mut ChaCha8Rng, range: Range<u64>) -> Duration {
     Duration::from_millis(random.random_range(range))
 }
 

@@ -7,7 +7,7 @@ use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
 use sequor_injected_bugs::inject_bug;
 
-use super::{CheckResult, ms};
+use super::{CheckResult, random_duration_ms};
 use crate::{
     SupervisorMessage, TimeSinceBoot, UnixSignal, WatchdogExitMessage,
     supervisor::ConcurrencySlotId,
@@ -18,18 +18,22 @@ struct Process {
     is_command: bool,
     ends_at: TimeSinceBoot,
     /// How long the process takes to exit after SIGTERM, or `None` if it ignores SIGTERM.
-    shutdown_time: Option<Duration>,
+    sigterm_exit_delay: Option<Duration>,
 }
 
 impl Process {
     fn random(random: &mut ChaCha8Rng, now: TimeSinceBoot, is_command: bool) -> Self {
-        let ends_at = if random.random_ratio(1, 6) { TimeSinceBoot::MAX } else { now + ms(random, 0..4000) };
-        let cleanup_time = random.random_ratio(2, 3).then(|| ms(random, 0..1500));
-        Self { is_command, ends_at, shutdown_time: cleanup_time }
+        let ends_at = if random.random_ratio(1, 6) {
+            TimeSinceBoot::MAX
+        } else {
+            now + random_duration_ms(random, 0..4000)
+        };
+        let cleanup_time = random.random_ratio(2, 3).then(|| random_duration_ms(random, 0..1500));
+        Self { is_command, ends_at, sigterm_exit_delay: cleanup_time }
     }
 
     fn terminate(&mut self, now: TimeSinceBoot) {
-        self.ends_at = self.shutdown_time.map_or(self.ends_at, |time| self.ends_at.min(now + time));
+        self.ends_at = self.sigterm_exit_delay.map_or(self.ends_at, |time| self.ends_at.min(now + time));
     }
 }
 
@@ -43,13 +47,13 @@ pub(super) struct ProcessTree {
     next_tick: TimeSinceBoot,
     /// Whether the watchdog is stopped by SIGSTOP. A message from its supervisor, or the death of its holder, resumes
     /// it.
-    pub(super) is_stopped: bool,
+    pub(super) is_watchdog_stopped: bool,
     /// Until this time the watchdog hangs, and nothing can resume it.
-    pub(super) hangs_until: TimeSinceBoot,
+    pub(super) watchdog_hangs_until: TimeSinceBoot,
     processes: Vec<Process>,
     pub(super) exit_message: Option<WatchdogExitMessage>,
     /// Whether the exit code is invalid: the watchdog terminated the command, or a process ran without the lease.
-    pub(super) is_tainted: bool,
+    pub(super) is_exit_code_invalid: bool,
     /// Whether the supervisor was notified of the watchdog's exit.
     pub(super) is_reaped: bool,
 }
@@ -67,11 +71,11 @@ impl ProcessTree {
             watchdog: Some(Watchdog::new(ttl, until, false)),
             events: VecDeque::new(),
             next_tick: TimeSinceBoot::ZERO,
-            is_stopped: false,
-            hangs_until: TimeSinceBoot::ZERO,
+            is_watchdog_stopped: false,
+            watchdog_hangs_until: TimeSinceBoot::ZERO,
             processes: Vec::new(),
             exit_message: None,
-            is_tainted: false,
+            is_exit_code_invalid: false,
             is_reaped: false,
         }
     }
@@ -85,24 +89,27 @@ impl ProcessTree {
     }
 
     /// Returns whether the watchdog would terminate the processes even without the lease holder.
-    pub(super) fn is_watched(&self, now: TimeSinceBoot) -> bool {
-        !self.is_stopped && now >= self.hangs_until && (self.has_watchdog() || !self.is_running())
+    pub(super) fn has_working_watchdog(&self, now: TimeSinceBoot) -> bool {
+        !self.is_watchdog_stopped
+            && now >= self.watchdog_hangs_until
+            && (self.has_watchdog() || !self.is_running())
     }
 
     pub(super) fn send(&mut self, message: SupervisorMessage) {
-        self.is_stopped = false;
+        self.is_watchdog_stopped = false;
         self.events.push_back(WatchdogEvent::Message(message));
     }
 
-    pub(super) fn orphan(&mut self) {
-        (self.is_stopped, self.is_reaped) = (false, true);
+    pub(super) fn orphan_watchdog(&mut self) {
+        (self.is_watchdog_stopped, self.is_reaped) = (false, true);
         // A former bug with `gzip`: a helper process without a watchdog kept running after its holder died.
         inject_bug!(HelperWithoutWatchdog, self.watchdog = None);
         self.events.push_back(WatchdogEvent::Orphaned);
     }
 
     pub(super) fn kill_watchdog(&mut self) {
-        (self.watchdog, self.is_stopped, self.hangs_until) = (None, false, TimeSinceBoot::ZERO);
+        (self.watchdog, self.is_watchdog_stopped, self.watchdog_hangs_until) =
+            (None, false, TimeSinceBoot::ZERO);
     }
 
     /// Kills the processes that a dead watchdog left behind, as the real lease holder does.
@@ -112,7 +119,7 @@ impl ProcessTree {
 
     pub(super) fn step(&mut self, now: TimeSinceBoot, random: &mut ChaCha8Rng) -> CheckResult {
         self.end_processes(now);
-        if self.is_stopped || now < self.hangs_until {
+        if self.is_watchdog_stopped || now < self.watchdog_hangs_until {
             return Ok(());
         }
         let Some(watchdog) = &mut self.watchdog else { return Ok(()) };
@@ -141,10 +148,10 @@ impl ProcessTree {
             }
             WatchdogAction::TerminateAll => self.processes.iter_mut().for_each(|it| it.terminate(now)),
             WatchdogAction::KillAll => {
-                self.is_tainted = true;
+                self.is_exit_code_invalid = true;
                 self.processes.iter_mut().for_each(|it| it.ends_at = now);
             }
-            WatchdogAction::ContinueAll => self.is_tainted = true,
+            WatchdogAction::ContinueAll => self.is_exit_code_invalid = true,
             WatchdogAction::Report(report) => (self.exit_message, self.watchdog) = (Some(report), None),
             WatchdogAction::Signal(_) | WatchdogAction::Warn(_) => {}
         }

@@ -8,7 +8,7 @@
 //! Directory entries also have a live and a durable state: syncing a file makes its content durable, but not its name.
 //! [`Disk::create`], [`Disk::replace`] and [`Disk::remove`] sync the directory themselves, so only a crash *within* one
 //! of them can lose the change. To crash at such a point, make the n-th write or sync fail. The operation then stops
-//! there, and every operation fails until [`MemoryDisk::crash`] or [`MemoryDisk::kill`].
+//! there, and every operation fails until [`MemoryDisk::crash`] or [`MemoryDisk::simulate_process_kill`].
 //!
 //! Trailing zeros in a sector take no memory, and neither does a deleted file that is no longer open, so the log of a
 //! simulated month fits in memory.
@@ -46,28 +46,28 @@ pub struct FileIoCounters {
     /// Number of writes, including those inside other operations.
     pub writes: u64,
     /// Number of bytes written.
-    pub bytes: u64,
+    pub written_bytes: u64,
 }
 
 #[derive(Debug, Default)]
 struct DiskState {
     /// A counter that increases with every crash and kill. I/O fails on files that were opened in an earlier
     /// generation.
-    generation: u64,
+    crash_generation: u64,
     copied_bytes: u64,
-    names: BTreeMap<String, FileId>,
+    file_ids_by_name: BTreeMap<String, FileId>,
     /// Directory changes since the last directory sync: each name with the file that it referred to before. A crash
     /// keeps or loses each group atomically.
-    unsynced_names: Vec<Vec<(String, Option<FileId>)>>,
+    unsynced_directory_changes: Vec<Vec<(String, Option<FileId>)>>,
     files: Vec<File>,
     /// Files that are durably deleted but still take memory.
-    removed: Vec<FileId>,
+    removed_files: Vec<FileId>,
     counters: FileIoCounters,
     /// Number of writes that succeed before the injected write failure; `None` if no failure is scheduled.
-    writes_left: Option<u64>,
-    syncs_left: Option<u64>,
+    writes_until_failure: Option<u64>,
+    syncs_until_failure: Option<u64>,
     /// Whether an injected fault has fired. Every operation then fails until a crash or a kill.
-    is_down: bool,
+    has_fault_fired: bool,
     is_full: bool,
     /// The resident pages; `None` means all.
     page_cache: Option<ColdPageCache>,
@@ -80,14 +80,14 @@ type Sector = Box<[u8]>;
 
 #[derive(Debug, Default)]
 struct File {
-    bytes: usize,
-    live: Vec<Sector>,
+    size_bytes: usize,
+    live_sectors: Vec<Sector>,
     /// The last synced content of each sector that has been written since the last sync.
     synced_content: BTreeMap<usize, Sector>,
     /// Counts the open handles to the file.
     open_handles: Arc<()>,
     /// Whether the file's length is not synced yet, in which case a crash may leave a shorter file.
-    length_unsynced: bool,
+    is_length_unsynced: bool,
     counters: FileIoCounters,
 }
 
@@ -95,10 +95,10 @@ struct File {
 #[derive(Debug)]
 struct MemoryRegion {
     state: Arc<Mutex<DiskState>>,
-    generation: u64,
+    crash_generation: u64,
     id: FileId,
     name: String,
-    bytes: u64,
+    size_bytes: u64,
     _open_handle: Arc<()>,
 }
 
@@ -123,34 +123,35 @@ impl MemoryDisk {
         for file in &mut state.files {
             file.crash(&mut random);
         }
-        let unsynced = std::mem::take(&mut state.unsynced_names);
+        let unsynced = std::mem::take(&mut state.unsynced_directory_changes);
         for group in unsynced.into_iter().rev() {
-            if random.coin() {
-                revert(&mut state.names, &group);
+            if random.next_bool() {
+                revert_directory_changes(&mut state.file_ids_by_name, &group);
             }
         }
-        state.next_generation();
+        state.advance_crash_generation();
     }
 
     /// Simulates a kill of the process. All writes are kept but stay unsynced, so a later crash can lose them. All open
     /// file handles become invalid, and all scheduled faults are cleared.
-    pub fn kill(&self) {
-        self.lock().next_generation();
+    pub fn simulate_process_kill(&self) {
+        self.lock().advance_crash_generation();
     }
 
     /// Flips one bit (0 to 7) of a byte, in both the live and the durable image.
     ///
     /// # Panics
     /// Panics if the file does not exist, or if the position is past its end.
-    pub fn flip(&self, name: &str, position: u64, bit: u8) {
+    pub fn flip_bit(&self, name: &str, position: u64, bit: u8) {
         let mut state = self.lock();
         let at = usize::try_from(position).expect("a position in memory");
         let file = state.file_named(name);
-        assert!(at < file.bytes, "{name} has no byte {at}");
+        assert!(at < file.size_bytes, "{name} has no byte {at}");
         let number = at / SECTOR_BYTES;
-        for sector in file.synced_content.get_mut(&number).into_iter().chain([&mut file.live[number]]) {
+        for sector in file.synced_content.get_mut(&number).into_iter().chain([&mut file.live_sectors[number]])
+        {
             let byte = sector.get(at % SECTOR_BYTES).unwrap_or(&0) ^ 1 << bit;
-            *sector = patched(sector, at % SECTOR_BYTES, &[byte]);
+            *sector = patched_sector(sector, at % SECTOR_BYTES, &[byte]);
         }
     }
 
@@ -162,45 +163,49 @@ impl MemoryDisk {
         for (at, byte) in (position..).zip(content) {
             let found =
                 self.lock().file_named(name).read(usize::try_from(at).expect("a position in memory"), 1)[0];
-            (0..8).filter(|bit| (found ^ byte) >> bit & 1 == 1).for_each(|bit| self.flip(name, at, bit));
+            (0..8).filter(|bit| (found ^ byte) >> bit & 1 == 1).for_each(|bit| self.flip_bit(name, at, bit));
         }
     }
 
     /// Returns the current content of a file, including unsynced writes.
     #[must_use]
-    pub fn image(&self, name: &str) -> Option<Vec<u8>> {
+    pub fn file_content(&self, name: &str) -> Option<Vec<u8>> {
         let state = self.lock();
-        state.names.get(name).map(|&id| state.files[id].image())
+        state.file_ids_by_name.get(name).map(|&id| state.files[id].content())
     }
 
     /// Returns the content of a file that would remain after a crash that loses all unsynced writes.
     #[must_use]
-    pub fn durable_image(&self, name: &str) -> Option<Vec<u8>> {
+    pub fn durable_file_content(&self, name: &str) -> Option<Vec<u8>> {
         let state = self.lock();
-        state.names.get(name).map(|&id| state.files[id].durable().image())
+        state.file_ids_by_name.get(name).map(|&id| state.files[id].durable_copy().content())
     }
 
     /// Returns an independent copy of this disk, as it would be after a crash that loses everything unsynced.
     #[must_use]
     pub fn durable_copy(&self) -> Self {
         let state = self.lock();
-        let mut kept = state.names.clone();
-        state.unsynced_names.iter().rev().for_each(|group| revert(&mut kept, group));
-        let files = kept.values().map(|&id| state.files[id].durable());
-        let (files, names) = (files.collect(), kept.into_keys().zip(0..).collect());
-        Self { state: Arc::new(Mutex::new(DiskState { names, files, ..DiskState::default() })) }
+        let mut kept = state.file_ids_by_name.clone();
+        state
+            .unsynced_directory_changes
+            .iter()
+            .rev()
+            .for_each(|group| revert_directory_changes(&mut kept, group));
+        let files = kept.values().map(|&id| state.files[id].durable_copy());
+        let (files, file_ids_by_name) = (files.collect(), kept.into_keys().zip(0..).collect());
+        Self { state: Arc::new(Mutex::new(DiskState { file_ids_by_name, files, ..DiskState::default() })) }
     }
 
     /// Makes the `n`-th sync from now fail (1 is the next one). Every later operation fails too, until a crash or a
     /// kill.
-    pub fn fail_sync(&self, n: u64) {
-        self.lock().syncs_left = Some(n.saturating_sub(1));
+    pub fn fail_nth_sync(&self, n: u64) {
+        self.lock().syncs_until_failure = Some(n.saturating_sub(1));
     }
 
     /// Makes the `n`-th write from now fail halfway through (1 is the next one). Every later operation fails too, until
     /// a crash or a kill.
-    pub fn fail_write(&self, n: u64) {
-        self.lock().writes_left = Some(n.saturating_sub(1));
+    pub fn fail_nth_write(&self, n: u64) {
+        self.lock().writes_until_failure = Some(n.saturating_sub(1));
     }
 
     /// Sets whether the disk is full. A full disk cannot create files, and stays full across a crash.
@@ -209,11 +214,11 @@ impl MemoryDisk {
     }
 
     /// Empties the page cache, or makes all pages resident. A page enters a cold cache when it is read or written.
-    pub fn set_cold(&self, is_cold: bool) {
+    pub fn set_page_cache_cold(&self, is_cold: bool) {
         self.lock().page_cache = is_cold.then(ColdPageCache::default);
     }
 
-    /// Returns what was read from the disk since the last call of [`Self::set_cold`].
+    /// Returns what was read from the disk since the last call of [`Self::set_page_cache_cold`].
     #[must_use]
     pub fn cold_reads(&self) -> ColdReadCounters {
         self.lock().page_cache.as_ref().map(|cache| cache.counters).unwrap_or_default()
@@ -221,26 +226,26 @@ impl MemoryDisk {
 
     /// Returns whether an injected fault has fired. Every operation then fails until a crash or a kill.
     #[must_use]
-    pub fn is_down(&self) -> bool {
-        self.lock().is_down
+    pub fn has_fault_fired(&self) -> bool {
+        self.lock().has_fault_fired
     }
 
     /// Clears the scheduled faults that have not fired yet.
     pub fn clear_faults(&self) {
         let mut state = self.lock();
-        (state.writes_left, state.syncs_left) = (None, None);
+        (state.writes_until_failure, state.syncs_until_failure) = (None, None);
     }
 
     /// Returns the counters of one file since its creation, or zeros if the file does not exist.
     #[must_use]
-    pub fn counters(&self, name: &str) -> FileIoCounters {
+    pub fn file_counters(&self, name: &str) -> FileIoCounters {
         let state = self.lock();
-        state.names.get(name).map(|&id| state.files[id].counters).unwrap_or_default()
+        state.file_ids_by_name.get(name).map(|&id| state.files[id].counters).unwrap_or_default()
     }
 
     /// Returns the counters of all files and the directory since the disk was created.
     #[must_use]
-    pub fn total(&self) -> FileIoCounters {
+    pub fn total_counters(&self) -> FileIoCounters {
         self.lock().counters
     }
 
@@ -251,52 +256,52 @@ impl MemoryDisk {
     fn open_handle(&self, state: &DiskState, name: &str, id: FileId) -> Arc<dyn FixedSizeFile> {
         Arc::new(MemoryRegion {
             state: Arc::clone(&self.state),
-            generation: state.generation,
+            crash_generation: state.crash_generation,
             id,
             name: name.into(),
-            bytes: state.files[id].bytes as u64,
+            size_bytes: state.files[id].size_bytes as u64,
             _open_handle: Arc::clone(&state.files[id].open_handles),
         })
     }
 }
 
 impl DiskState {
-    fn next_generation(&mut self) {
-        self.generation += 1;
-        (self.writes_left, self.syncs_left, self.is_down) = (None, None, false);
+    fn advance_crash_generation(&mut self) {
+        self.crash_generation += 1;
+        (self.writes_until_failure, self.syncs_until_failure, self.has_fault_fired) = (None, None, false);
     }
 
     fn check_alive(&self, generation: u64) -> io::Result<()> {
-        match self.is_down || generation != self.generation {
+        match self.has_fault_fired || generation != self.crash_generation {
             true => Err(io::Error::other("this disk is down")),
             false => Ok(()),
         }
     }
 
     fn file_named(&mut self, name: &str) -> &mut File {
-        let id = *self.names.get(name).unwrap_or_else(|| panic!("there is no file {name}"));
+        let id = *self.file_ids_by_name.get(name).unwrap_or_else(|| panic!("there is no file {name}"));
         &mut self.files[id]
     }
 
     fn find(&self, name: &str) -> io::Result<FileId> {
         let missing = || io::Error::new(io::ErrorKind::NotFound, format!("there is no file {name}"));
-        self.names.get(name).copied().ok_or_else(missing)
+        self.file_ids_by_name.get(name).copied().ok_or_else(missing)
     }
 
     /// Writes the content, or only half of it if this write is the one that fails.
     fn write(&mut self, id: FileId, position: usize, content: &[u8]) -> io::Result<()> {
-        let fails = fault_fires(&mut self.writes_left);
+        let fails = count_down_to_fault(&mut self.writes_until_failure);
         let done = if fails { content.len() / 2 / SECTOR_BYTES * SECTOR_BYTES } else { content.len() };
         self.files[id].write(position, &content[..done]);
         for counters in [&mut self.counters, &mut self.files[id].counters] {
             counters.writes += 1;
-            counters.bytes += done as u64;
+            counters.written_bytes += done as u64;
         }
         self.fail_if(fails, "injected write failure")
     }
 
     fn sync(&mut self, id: FileId) -> io::Result<()> {
-        let fails = fault_fires(&mut self.syncs_left);
+        let fails = count_down_to_fault(&mut self.syncs_until_failure);
         self.counters.syncs += 1;
         self.files[id].counters.syncs += 1;
         self.fail_if(fails, "injected sync failure")?;
@@ -304,49 +309,50 @@ impl DiskState {
         Ok(())
     }
 
-    fn sync_names(&mut self) -> io::Result<()> {
-        if self.unsynced_names.is_empty() {
+    fn sync_directory(&mut self) -> io::Result<()> {
+        if self.unsynced_directory_changes.is_empty() {
             return Ok(());
         }
-        let fails = fault_fires(&mut self.syncs_left);
+        let fails = count_down_to_fault(&mut self.syncs_until_failure);
         self.counters.syncs += 1;
         self.fail_if(fails, "injected sync failure")?;
-        let before = self.unsynced_names.drain(..).flatten().filter_map(|(_, before)| before);
-        self.removed.extend(before.filter(|id| !self.names.values().any(|named| named == id)));
-        self.removed.retain(|&id| !self.files[id].free());
+        let before = self.unsynced_directory_changes.drain(..).flatten().filter_map(|(_, before)| before);
+        self.removed_files
+            .extend(before.filter(|id| !self.file_ids_by_name.values().any(|named| named == id)));
+        self.removed_files.retain(|&id| !self.files[id].free_if_unused());
         Ok(())
     }
 
     fn fail_if(&mut self, fails: bool, message: &str) -> io::Result<()> {
-        self.is_down |= fails;
+        self.has_fault_fired |= fails;
         if fails { Err(io::Error::other(message)) } else { Ok(()) }
     }
 
-    fn link(&mut self, name: &str, to: Option<FileId>) {
-        self.link_all(&[(name, to)]);
+    fn set_directory_entry(&mut self, name: &str, to: Option<FileId>) {
+        self.set_directory_entries(&[(name, to)]);
     }
 
     /// Changes several directory entries atomically, as a rename does.
-    fn link_all(&mut self, changes: &[(&str, Option<FileId>)]) {
+    fn set_directory_entries(&mut self, changes: &[(&str, Option<FileId>)]) {
         let group = changes.iter().map(|&(name, to)| {
             let before = match to {
-                Some(id) => self.names.insert(name.into(), id),
-                None => self.names.remove(name),
+                Some(id) => self.file_ids_by_name.insert(name.into(), id),
+                None => self.file_ids_by_name.remove(name),
             };
             (name.into(), before)
         });
         let group = group.collect();
-        self.unsynced_names.push(group);
+        self.unsynced_directory_changes.push(group);
     }
 
     fn new_file(&mut self) -> FileId {
-        self.files.push(File { length_unsynced: true, ..File::default() });
+        self.files.push(File { is_length_unsynced: true, ..File::default() });
         self.files.len() - 1
     }
 }
 
 /// Reverts a group of directory changes, in reverse order.
-fn revert(names: &mut BTreeMap<String, FileId>, group: &[(String, Option<FileId>)]) {
+fn revert_directory_changes(names: &mut BTreeMap<String, FileId>, group: &[(String, Option<FileId>)]) {
     for (name, before) in group.iter().rev() {
         match before {
             Some(id) => names.insert(name.clone(), *id),
@@ -356,7 +362,7 @@ fn revert(names: &mut BTreeMap<String, FileId>, group: &[(String, Option<FileId>
 }
 
 /// Counts down to a scheduled fault. Returns whether it fires now.
-fn fault_fires(left: &mut Option<u64>) -> bool {
+fn count_down_to_fault(left: &mut Option<u64>) -> bool {
     match left {
         Some(0) => true,
         Some(left) => {
@@ -368,7 +374,7 @@ fn fault_fires(left: &mut Option<u64>) -> bool {
 }
 
 /// Returns a copy of `sector` with `content` written at offset `at`.
-fn patched(sector: &[u8], at: usize, content: &[u8]) -> Sector {
+fn patched_sector(sector: &[u8], at: usize, content: &[u8]) -> Sector {
     const ZEROS: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];
     let mut whole = ZEROS;
     whole[..sector.len()].copy_from_slice(sector);
@@ -396,16 +402,16 @@ fn split_by_sector(position: usize, bytes: usize) -> impl Iterator<Item = (usize
 
 impl File {
     fn resize(&mut self, bytes: usize) {
-        self.bytes = bytes;
-        self.live.resize(bytes.div_ceil(SECTOR_BYTES), Sector::default());
+        self.size_bytes = bytes;
+        self.live_sectors.resize(bytes.div_ceil(SECTOR_BYTES), Sector::default());
     }
 
     fn write(&mut self, position: usize, content: &[u8]) {
-        self.resize(self.bytes.max(position + content.len()));
+        self.resize(self.size_bytes.max(position + content.len()));
         for (number, at, part) in split_by_sector(position, content.len()) {
-            let new = patched(&self.live[number], at, &content[part]);
-            let old = std::mem::replace(&mut self.live[number], new);
-            if !self.length_unsynced {
+            let new = patched_sector(&self.live_sectors[number], at, &content[part]);
+            let old = std::mem::replace(&mut self.live_sectors[number], new);
+            if !self.is_length_unsynced {
                 self.synced_content.entry(number).or_insert(old);
             }
         }
@@ -414,23 +420,24 @@ impl File {
     fn read(&self, position: usize, bytes: usize) -> Vec<u8> {
         let mut read = vec![0; bytes];
         for (number, at, part) in split_by_sector(position, bytes) {
-            let stored = self.live[number].get(at..).unwrap_or_default();
+            let stored = self.live_sectors[number].get(at..).unwrap_or_default();
             let bytes = stored.len().min(part.len());
             read[part][..bytes].copy_from_slice(&stored[..bytes]);
         }
         read
     }
 
-    fn image(&self) -> Vec<u8> {
-        self.read(0, self.bytes)
+    fn content(&self) -> Vec<u8> {
+        self.read(0, self.size_bytes)
     }
 
     /// Writes zeros from `end` to the end of its page, as the real disk does. Any data that follows `end` in that page
     /// is lost, as it would be on the real disk.
-    fn fill_page(&mut self, end: usize) {
-        let rest = end.next_multiple_of(PAGE_BYTES).min(self.bytes) - end;
-        let is_used =
-            |(number, at, _): (usize, usize, _)| self.live[number].iter().skip(at).any(|&byte| byte != 0);
+    fn zero_rest_of_page(&mut self, end: usize) {
+        let rest = end.next_multiple_of(PAGE_BYTES).min(self.size_bytes) - end;
+        let is_used = |(number, at, _): (usize, usize, _)| {
+            self.live_sectors[number].iter().skip(at).any(|&byte| byte != 0)
+        };
         if split_by_sector(end, rest).any(is_used) {
             self.write(end, &vec![0; rest]);
         }
@@ -438,21 +445,21 @@ impl File {
 
     fn sync(&mut self) {
         self.synced_content.clear();
-        self.length_unsynced = false;
+        self.is_length_unsynced = false;
     }
 
-    fn durable(&self) -> Self {
-        let mut live = self.live.clone();
-        self.synced_content.iter().for_each(|(number, old)| live[*number].clone_from(old));
-        Self { bytes: self.bytes, live, ..Self::default() }
+    fn durable_copy(&self) -> Self {
+        let mut live_sectors = self.live_sectors.clone();
+        self.synced_content.iter().for_each(|(number, old)| live_sectors[*number].clone_from(old));
+        Self { size_bytes: self.size_bytes, live_sectors, ..Self::default() }
     }
 
     /// Frees the memory of a deleted file, unless it is open or a crash can still change it. Returns whether it was
     /// freed.
-    fn free(&mut self) -> bool {
+    fn free_if_unused(&mut self) -> bool {
         let is_unused = Arc::strong_count(&self.open_handles) == 1
             && self.synced_content.is_empty()
-            && !self.length_unsynced;
+            && !self.is_length_unsynced;
         if is_unused {
             *self = Self::default();
         }
@@ -461,16 +468,19 @@ impl File {
 
     fn crash(&mut self, random: &mut SplitMix64) {
         for (number, old) in std::mem::take(&mut self.synced_content) {
-            if random.coin() {
-                self.live[number] = old;
+            if random.next_bool() {
+                self.live_sectors[number] = old;
             }
         }
-        if std::mem::take(&mut self.length_unsynced) {
+        if std::mem::take(&mut self.is_length_unsynced) {
             // A file that was never synced may have any length after a crash, and any of its sectors may be
             // zeros.
-            let sectors = self.bytes / SECTOR_BYTES + 1;
-            self.resize(self.bytes.min(random.below(sectors as u64 + 1) as usize * SECTOR_BYTES));
-            self.live.iter_mut().filter(|_| random.coin()).for_each(|sector| *sector = Sector::default());
+            let sectors = self.size_bytes / SECTOR_BYTES + 1;
+            self.resize(self.size_bytes.min(random.next_below(sectors as u64 + 1) as usize * SECTOR_BYTES));
+            self.live_sectors
+                .iter_mut()
+                .filter(|_| random.next_bool())
+                .for_each(|sector| *sector = Sector::default());
         }
     }
 }
@@ -478,76 +488,76 @@ impl File {
 impl Disk for MemoryDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut state = self.lock();
-        state.check_alive(state.generation)?;
-        state.sync_names()?;
-        Ok(state.names.keys().filter(|name| !is_temporary(name)).cloned().collect())
+        state.check_alive(state.crash_generation)?;
+        state.sync_directory()?;
+        Ok(state.file_ids_by_name.keys().filter(|name| !is_temporary(name)).cloned().collect())
     }
 
     fn create(&self, name: &str, bytes: u64, _priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
         let mut state = self.lock();
-        state.check_alive(state.generation)?;
-        if state.names.contains_key(name) {
+        state.check_alive(state.crash_generation)?;
+        if state.file_ids_by_name.contains_key(name) {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{name} already exists")));
         }
         if state.is_full {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let id = state.new_file();
-        state.link(name, Some(id));
+        state.set_directory_entry(name, Some(id));
         state.write(id, 0, &vec![0; usize::try_from(bytes).expect("a file in memory")])?;
         state.sync(id)?;
-        state.sync_names()?;
+        state.sync_directory()?;
         Ok(self.open_handle(&state, name, id))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
         let state = self.lock();
-        state.check_alive(state.generation)?;
+        state.check_alive(state.crash_generation)?;
         let id = state.find(name)?;
         Ok(self.open_handle(&state, name, id))
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Bytes>> {
         let state = self.lock();
-        state.check_alive(state.generation)?;
-        let Some(&id) = state.names.get(name) else { return Ok(None) };
+        state.check_alive(state.crash_generation)?;
+        let Some(&id) = state.file_ids_by_name.get(name) else { return Ok(None) };
         let file = &state.files[id];
-        if file.bytes as u64 > SMALL_FILE_BYTES_MAX {
+        if file.size_bytes as u64 > SMALL_FILE_BYTES_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("{name} is too large to be read into memory"),
             ));
         }
-        Ok(Some(file.image().into()))
+        Ok(Some(file.content().into()))
     }
 
     fn replace_with(&self, name: &str, chunks: &[&[u8]], _priority: &IoPriority) -> io::Result<()> {
         let mut state = self.lock();
-        state.check_alive(state.generation)?;
+        state.check_alive(state.crash_generation)?;
         let id = state.new_file();
         let temporary = format!("{name}{TEMPORARY_SUFFIX}");
-        state.link(&temporary, Some(id));
+        state.set_directory_entry(&temporary, Some(id));
         state.write(id, 0, &chunks.concat())?;
         state.sync(id)?;
-        state.link(&temporary, None);
-        state.link(name, Some(id));
-        state.sync_names()
+        state.set_directory_entry(&temporary, None);
+        state.set_directory_entry(name, Some(id));
+        state.sync_directory()
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.lock();
-        state.check_alive(state.generation)?;
+        state.check_alive(state.crash_generation)?;
         let id = state.find(from)?;
-        state.link_all(&[(from, None), (to, Some(id))]);
-        state.sync_names()
+        state.set_directory_entries(&[(from, None), (to, Some(id))]);
+        state.sync_directory()
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.lock();
-        state.check_alive(state.generation)?;
+        state.check_alive(state.crash_generation)?;
         state.find(name)?;
-        state.link(name, None);
-        state.sync_names()
+        state.set_directory_entry(name, None);
+        state.sync_directory()
     }
 }
 
@@ -560,12 +570,12 @@ fn is_temporary(name: &str) -> bool {
 impl MemoryRegion {
     fn lock(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let state = self.state.lock().expect("no operation panics while it holds the lock");
-        state.check_alive(self.generation)?;
+        state.check_alive(self.crash_generation)?;
         Ok(state)
     }
 
-    fn check(&self, position: u64, bytes: usize) -> io::Result<usize> {
-        check_range(&self.name, self.bytes, position, bytes as u64)?;
+    fn checked_position(&self, position: u64, bytes: usize) -> io::Result<usize> {
+        check_range(&self.name, self.size_bytes, position, bytes as u64)?;
         Ok(usize::try_from(position).expect("within a file in memory"))
     }
 }
@@ -576,12 +586,12 @@ impl FixedSizeFile for MemoryRegion {
     }
 
     fn bytes(&self) -> u64 {
-        self.bytes
+        self.size_bytes
     }
 
     fn write_at(&self, position: u64, chunks: &[Bytes]) -> io::Result<()> {
         let content = chunks.concat();
-        let at = self.check(position, content.len())?;
+        let at = self.checked_position(position, content.len())?;
         let mut state = self.lock()?;
         if let Some(cache) = &mut state.page_cache {
             cache.insert(self.id, position, content.len() as u64);
@@ -592,7 +602,7 @@ impl FixedSizeFile for MemoryRegion {
     fn append_at(&self, position: u64, chunks: &[Bytes]) -> io::Result<()> {
         self.write_at(position, chunks)?;
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
-        self.lock()?.files[self.id].fill_page(self.check(position, bytes)? + bytes);
+        self.lock()?.files[self.id].zero_rest_of_page(self.checked_position(position, bytes)? + bytes);
         Ok(())
     }
 
@@ -601,7 +611,7 @@ impl FixedSizeFile for MemoryRegion {
     }
 
     fn read(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
-        let at = self.check(position, bytes)?;
+        let at = self.checked_position(position, bytes)?;
         let mut state = self.lock()?;
         if let Some(cache) = &mut state.page_cache {
             cache.counters.page_faults += cache.insert(self.id, position, bytes as u64);
@@ -610,7 +620,7 @@ impl FixedSizeFile for MemoryRegion {
     }
 
     fn read_into(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
-        let at = self.check(position, into.len())?;
+        let at = self.checked_position(position, into.len())?;
         into.copy_from_slice(&self.lock()?.files[self.id].read(at, into.len()));
         self.lock()?.copied_bytes += into.len() as u64;
         Ok(())
@@ -620,7 +630,7 @@ impl FixedSizeFile for MemoryRegion {
         if let Ok(mut state) = self.lock()
             && let Some(cache) = &mut state.page_cache
         {
-            let pages = cache.insert(self.id, position, bytes.min(self.bytes.saturating_sub(position)));
+            let pages = cache.insert(self.id, position, bytes.min(self.size_bytes.saturating_sub(position)));
             cache.counters.loaded_bytes += pages * PAGE_BYTES as u64;
         }
     }
@@ -644,11 +654,11 @@ impl SplitMix64 {
         z ^ (z >> 31)
     }
 
-    fn coin(&mut self) -> bool {
+    fn next_bool(&mut self) -> bool {
         self.next() >> 63 == 1
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
+    fn next_below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }
 }

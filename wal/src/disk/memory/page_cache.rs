@@ -16,23 +16,23 @@ pub struct ColdReadCounters {
 /// A page cache that starts empty.
 #[derive(Debug, Default)]
 pub(super) struct ColdPageCache {
-    pages: BTreeSet<(FileId, u64)>,
+    resident_pages: BTreeSet<(FileId, u64)>,
     pub(super) counters: ColdReadCounters,
 }
 
 impl ColdPageCache {
     /// Adds the pages of a range, and returns how many were missing.
     pub(super) fn insert(&mut self, file: FileId, position: u64, bytes: u64) -> u64 {
-        pages(position, bytes).filter(|page| self.pages.insert((file, *page))).count() as u64
+        page_range(position, bytes).filter(|page| self.resident_pages.insert((file, *page))).count() as u64
     }
 
     pub(super) fn resident_bytes(&self, file: FileId, position: u64, bytes: u64) -> u64 {
-        let missing = pages(position, bytes).find(|page| !self.pages.contains(&(file, *page)));
+        let missing = page_range(position, bytes).find(|page| !self.resident_pages.contains(&(file, *page)));
         missing.map_or(bytes, |page| (page * PAGE_BYTES as u64).saturating_sub(position))
     }
 }
 
-fn pages(position: u64, bytes: u64) -> Range<u64> {
+fn page_range(position: u64, bytes: u64) -> Range<u64> {
     match bytes {
         0 => 0..0,
         _ => position / PAGE_BYTES as u64..(position + bytes).div_ceil(PAGE_BYTES as u64),

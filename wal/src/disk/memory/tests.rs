@@ -15,7 +15,7 @@ fn a_crash_keeps_or_loses_each_unsynced_sector() {
         let disk = MemoryDisk::new();
         file_with_unsynced_writes(&disk);
         disk.crash(seed);
-        let image = disk.image("file").unwrap();
+        let image = disk.file_content("file").unwrap();
         seen.insert((image[512], image[1024], image[1536]));
     }
     assert_eq!(seen.len(), 8, "three sectors, kept or lost, each on its own");
@@ -30,10 +30,10 @@ fn append_at_zeroes_the_rest_of_the_page() {
     }
     region.sync().unwrap();
     region.append_at(512, &[Bytes::from(vec![1; 512])]).unwrap();
-    let image = disk.image("file").unwrap();
+    let image = disk.file_content("file").unwrap();
     assert_eq!((image[1023], image[1024], image[3000], &image[4096..4101]), (1, 0, 0, &b"there"[..]));
     disk.crash(1);
-    let kept = disk.image("file").unwrap()[1024];
+    let kept = disk.file_content("file").unwrap()[1024];
     assert!(kept == 0 || kept == b't', "a crash keeps either the zeros or the old data");
     assert!(disk.open("file").unwrap().append_at(8192, &[Bytes::from_static(b"x")]).is_err());
 }
@@ -45,7 +45,7 @@ fn synced_data_survives_every_crash() {
         let region = file_with_unsynced_writes(&disk);
         region.sync().unwrap();
         disk.crash(seed);
-        assert_eq!(&disk.image("file").unwrap()[1535..1537], [1, 2]);
+        assert_eq!(&disk.file_content("file").unwrap()[1535..1537], [1, 2]);
     }
 }
 
@@ -53,30 +53,30 @@ fn synced_data_survives_every_crash() {
 fn durable_image_holds_only_synced_data() {
     let disk = MemoryDisk::new();
     let region = file_with_unsynced_writes(&disk);
-    assert_eq!(disk.durable_image("file").unwrap(), vec![0; 4096]);
+    assert_eq!(disk.durable_file_content("file").unwrap(), vec![0; 4096]);
     region.sync().unwrap();
-    assert_eq!(disk.durable_image("file"), disk.image("file"));
-    assert_eq!(disk.durable_image("another"), None);
+    assert_eq!(disk.durable_file_content("file"), disk.file_content("file"));
+    assert_eq!(disk.durable_file_content("another"), None);
     region.write_at(0, &[Bytes::from(vec![3; 512])]).unwrap();
     let kept = disk.durable_copy();
-    assert_eq!(kept.image("file"), disk.durable_image("file"));
-    assert_ne!(kept.image("file"), disk.image("file"));
+    assert_eq!(kept.file_content("file"), disk.durable_file_content("file"));
+    assert_ne!(kept.file_content("file"), disk.file_content("file"));
     kept.open("file").unwrap().write_at(0, &[Bytes::from(vec![4; 512])]).unwrap();
-    assert_eq!(disk.image("file").unwrap()[0], 3, "the copy is independent");
+    assert_eq!(disk.file_content("file").unwrap()[0], 3, "the copy is independent");
 }
 
 #[test]
 fn crash_after_kill_can_still_lose_unsynced_writes() {
     let disk = MemoryDisk::new();
     file_with_unsynced_writes(&disk);
-    disk.kill();
-    assert_eq!(disk.image("file").unwrap()[512], 1);
+    disk.simulate_process_kill();
+    assert_eq!(disk.file_content("file").unwrap()[512], 1);
     let lost = (0..32).any(|seed| {
         let disk = MemoryDisk::new();
         file_with_unsynced_writes(&disk);
-        disk.kill();
+        disk.simulate_process_kill();
         disk.crash(seed);
-        disk.image("file").unwrap()[512] == 0
+        disk.file_content("file").unwrap()[512] == 0
     });
     assert!(lost);
 }
@@ -85,7 +85,7 @@ fn crash_after_kill_can_still_lose_unsynced_writes() {
 fn regions_opened_before_a_kill_are_invalid() {
     let disk = MemoryDisk::new();
     let region = file_with_unsynced_writes(&disk);
-    disk.kill();
+    disk.simulate_process_kill();
     assert!(region.sync().is_err());
     assert!(region.read(0, 1).is_err());
     assert!(disk.open("file").unwrap().read(0, 1).is_ok());
@@ -95,7 +95,7 @@ fn regions_opened_before_a_kill_are_invalid() {
 fn injected_fault_fails_all_operations_until_a_crash() {
     let disk = MemoryDisk::new();
     let region = file_with_unsynced_writes(&disk);
-    disk.fail_sync(1);
+    disk.fail_nth_sync(1);
     assert!(region.sync().is_err());
     assert!(region.write_at(0, &[Bytes::from_static(b"x")]).is_err());
     assert!(disk.list().is_err());
@@ -110,8 +110,8 @@ fn replace_is_atomic_under_every_fault() {
             let disk = MemoryDisk::new();
             disk.replace("small", &[1; 2000]).unwrap();
             match fail {
-                1 => disk.fail_write(1),
-                syncs => disk.fail_sync(syncs - 1),
+                1 => disk.fail_nth_write(1),
+                syncs => disk.fail_nth_sync(syncs - 1),
             }
             assert!(disk.replace("small", &[2; 3000]).is_err());
             disk.crash(seed);
@@ -125,10 +125,10 @@ fn replace_is_atomic_under_every_fault() {
 fn a_flipped_bit_and_overwritten_bytes_survive_a_crash() {
     let disk = MemoryDisk::new();
     file_with_unsynced_writes(&disk);
-    disk.flip("file", 512, 3);
+    disk.flip_bit("file", 512, 3);
     disk.overwrite("file", 4000, b"edited");
     disk.crash(5);
-    let image = disk.image("file").unwrap();
+    let image = disk.file_content("file").unwrap();
     assert!(image[512] == 1 ^ 8 || image[512] == 8);
     assert_eq!(&image[4000..4006], b"edited");
 }
@@ -140,7 +140,7 @@ fn rename_is_atomic_across_a_crash() {
         let disk = MemoryDisk::new();
         disk.replace("old", b"content").unwrap();
         disk.replace("new", b"replaced").unwrap();
-        disk.fail_sync(1);
+        disk.fail_nth_sync(1);
         disk.rename("old", "new").unwrap_err();
         disk.crash(seed);
         let [old, new] = ["old", "new"].map(|name| disk.read(name).unwrap());

@@ -11,22 +11,40 @@ use crate::consistency_check::{
 impl HistoryChecker {
     pub(super) fn check_end_offsets(&mut self) {
         let (reported, id) = self.max_reported_end;
-        if reported > self.reference_log.end() {
-            self.report(GuaranteeViolation::EndBeyondLog { id, reported, end: self.reference_log.end() });
+        if reported > self.reference_log.end_offset() {
+            self.report_violation(GuaranteeViolation::EndBeyondLog {
+                id,
+                reported,
+                end: self.reference_log.end_offset(),
+            });
         }
         let Some(reference) = self.reference_broker else { return };
-        let (expected, batches, markers) =
-            (self.reference_log.end(), self.reference_log.batches.len(), self.reference_log.markers.len());
+        let (expected, batches, markers) = (
+            self.reference_log.end_offset(),
+            self.reference_log.batches.len(),
+            self.reference_log.markers.len(),
+        );
         let others: Vec<_> = std::mem::take(&mut self.log_comparisons).into_iter().collect();
         for (broker, comparison) in others {
-            match comparison.end {
+            match comparison.end_offset {
                 None => self.report_malformed(format!("the log of broker {broker} was not read to its end")),
-                Some(_) if comparison.differs => {}
+                Some(_) if comparison.has_diverged => {}
                 Some(end) if end != expected => {
-                    self.report(GuaranteeViolation::EndsDiffer { broker, end, reference, expected });
+                    self.report_violation(GuaranteeViolation::EndsDiffer {
+                        broker,
+                        end,
+                        reference,
+                        expected,
+                    });
                 }
-                Some(_) if (comparison.batches, comparison.markers) != (batches, markers) => {
-                    self.report(GuaranteeViolation::LogsDiffer { broker, reference, offset: expected });
+                Some(_)
+                    if (comparison.compared_batches, comparison.compared_markers) != (batches, markers) =>
+                {
+                    self.report_violation(GuaranteeViolation::LogsDiffer {
+                        broker,
+                        reference,
+                        offset: expected,
+                    });
                 }
                 Some(_) => {}
             }
@@ -39,28 +57,38 @@ impl HistoryChecker {
             let batch = self.reference_log.batches[at];
             let attempts = &self.attempts[batch.producer as usize];
             let (mut next, mut rejected) = (batch.first_sequence, None);
-            for attempt in attempts.overlapping(batch.epoch, batch.first_sequence, batch.end()) {
+            for attempt in attempts.overlapping(batch.epoch, batch.first_sequence, batch.end_sequence()) {
                 if attempt.first_sequence > next {
                     break;
                 }
                 if attempt.outcome == AppendAttemptOutcome::Rejected {
                     rejected.get_or_insert(attempt.first_sequence.max(batch.first_sequence));
                 }
-                next = next.max(attempt.end());
+                next = next.max(attempt.end_sequence());
             }
-            let content = attempts.compare(batch.first_sequence, batch.end(), batch.digest);
+            let content = attempts.compare_content(batch.first_sequence, batch.end_sequence(), batch.digest);
             let (producer, epoch) = (attempts.name.clone(), batch.epoch);
             let offset_of = |sequence: u64| batch.offset + (sequence - batch.first_sequence);
-            if next < batch.end() {
+            if next < batch.end_sequence() {
                 let offset = offset_of(next);
-                self.report(GuaranteeViolation::Phantom { producer, sequence: next, epoch, offset });
+                self.report_violation(GuaranteeViolation::Phantom {
+                    producer,
+                    sequence: next,
+                    epoch,
+                    offset,
+                });
             } else if let Some(sequence) = rejected {
                 let offset = offset_of(sequence);
-                self.report(GuaranteeViolation::RejectedButWritten { producer, sequence, epoch, offset });
+                self.report_violation(GuaranteeViolation::RejectedButWritten {
+                    producer,
+                    sequence,
+                    epoch,
+                    offset,
+                });
             } else if content == ContentMatch::Changed {
-                let IndexedBatch { offset, first_sequence: first, count, digest, .. } = batch;
+                let IndexedBatch { offset, first_sequence: first, record_count: count, digest, .. } = batch;
                 let batch = Box::new(BatchSummary { offset, producer, epoch, first, count, digest });
-                self.report(GuaranteeViolation::Changed { run: batch });
+                self.report_violation(GuaranteeViolation::Changed { run: batch });
             }
             self.stats.incomparable += u64::from(content == ContentMatch::Incomparable);
         }
@@ -71,14 +99,14 @@ impl HistoryChecker {
         for producer in 0..self.attempts.len() {
             let id = u32::try_from(producer).expect("less than four billion producers");
             for at in 0..self.attempts[producer].count() {
-                let attempt = self.attempts[producer].all()[at].clone();
+                let attempt = self.attempts[producer].as_slice()[at].clone();
                 match attempt.outcome {
                     AppendAttemptOutcome::Unknown | AppendAttemptOutcome::Rejected => {}
                     AppendAttemptOutcome::Written(ref ranges) => {
                         self.check_offsets(id, attempt.first_sequence, ranges);
                     }
                     AppendAttemptOutcome::AlreadyWritten => {
-                        self.check_written(id, attempt.first_sequence, attempt.end());
+                        self.check_sequences_written(id, attempt.first_sequence, attempt.end_sequence());
                     }
                 }
                 if matches!(
@@ -87,7 +115,7 @@ impl HistoryChecker {
                 ) && let Some(epoch_start) = self.reference_log.first_sequence_of_epoch(id, attempt.epoch)
                 {
                     let first = attempt.first_sequence.max(epoch_start);
-                    self.check_writer(id, attempt.epoch, first, attempt.end());
+                    self.check_writer_epoch(id, attempt.epoch, first, attempt.end_sequence());
                 }
             }
         }
@@ -98,14 +126,14 @@ impl HistoryChecker {
     /// Callers check only the acknowledged sequence numbers from the first one of the client's own epoch. Lower ones
     /// were written by an earlier epoch, and the client resends them deliberately. If this check always passes, no two
     /// clients got an acknowledgement for the same record.
-    fn check_writer(&mut self, producer: u32, epoch: u64, first: u64, end: u64) {
+    fn check_writer_epoch(&mut self, producer: u32, epoch: u64, first: u64, end: u64) {
         let mut sequence = first;
         while sequence < end {
             let Some(batch) = self.reference_log.batch_of(producer, sequence).copied() else { return };
             if batch.epoch != epoch {
                 let (offset, by) = (batch.offset + (sequence - batch.first_sequence), batch.epoch);
-                let producer = self.name(producer);
-                return self.report(GuaranteeViolation::WrongWriter {
+                let producer = self.producer_name(producer);
+                return self.report_violation(GuaranteeViolation::WrongWriter {
                     producer,
                     sequence,
                     epoch,
@@ -113,7 +141,7 @@ impl HistoryChecker {
                     offset,
                 });
             }
-            sequence = batch.end();
+            sequence = batch.end_sequence();
         }
     }
 
@@ -121,10 +149,10 @@ impl HistoryChecker {
     fn check_offsets(&mut self, producer: u32, first: u64, ranges: &[OffsetRange]) {
         let mut sequence = first;
         for range in ranges {
-            let end = range.end();
+            let end = range.end_offset();
             if end - range.offset != u64::from(range.count) {
-                let (producer, offset) = (self.name(producer), range.offset);
-                return self.report(GuaranteeViolation::Lost { producer, sequence, offset });
+                let (producer, offset) = (self.producer_name(producer), range.offset);
+                return self.report_violation(GuaranteeViolation::Lost { producer, sequence, offset });
             }
             let mut offset = range.offset;
             while offset < end {
@@ -134,8 +162,8 @@ impl HistoryChecker {
                 });
                 let Some(batch) = batch else {
                     let found = self.reference_log.offset_of(producer, sequence);
-                    let producer = self.name(producer);
-                    return self.report(match found {
+                    let producer = self.producer_name(producer);
+                    return self.report_violation(match found {
                         Some(found) => {
                             GuaranteeViolation::Misplaced { producer, sequence, reported: offset, found }
                         }
@@ -148,12 +176,12 @@ impl HistoryChecker {
         }
     }
 
-    fn check_written(&mut self, producer: u32, first: u64, end: u64) {
+    fn check_sequences_written(&mut self, producer: u32, first: u64, end: u64) {
         if let Some(sequence) =
             (first..end).find(|number| self.reference_log.offset_of(producer, *number).is_none())
         {
-            let producer = self.name(producer);
-            self.report(GuaranteeViolation::Missing { producer, sequence });
+            let producer = self.producer_name(producer);
+            self.report_violation(GuaranteeViolation::Missing { producer, sequence });
         }
     }
 
@@ -162,32 +190,43 @@ impl HistoryChecker {
             match report {
                 ObservedSequenceState::Aborted { producer, sequence } => {
                     let offset = self.reference_log.offset_of(producer, sequence);
-                    let is_used_up = self.reference_log.is_used(producer, sequence);
-                    let producer = self.name(producer);
+                    let is_used_up = self.reference_log.is_sequence_used(producer, sequence);
+                    let producer = self.producer_name(producer);
                     match offset {
                         Some(offset) => {
-                            self.report(GuaranteeViolation::AbortedButWritten { producer, sequence, offset });
+                            self.report_violation(GuaranteeViolation::AbortedButWritten {
+                                producer,
+                                sequence,
+                                offset,
+                            });
                         }
                         None if is_used_up => {}
-                        None => self.report(GuaranteeViolation::AbortedButUnused { producer, sequence }),
+                        None => {
+                            self.report_violation(GuaranteeViolation::AbortedButUnused {
+                                producer,
+                                sequence,
+                            });
+                        }
                     }
                 }
                 ObservedSequenceState::Committed { producer, sequence, offset, epoch } => {
                     match offset {
-                        None => self.check_written(producer, sequence, sequence.saturating_add(1)),
+                        None => self.check_sequences_written(producer, sequence, sequence.saturating_add(1)),
                         Some(offset) => {
                             self.check_offsets(producer, sequence, &[OffsetRange { offset, count: 1 }]);
                         }
                     }
                     if let Some(epoch) = epoch {
-                        self.check_writer(producer, epoch, sequence, sequence.saturating_add(1));
+                        self.check_writer_epoch(producer, epoch, sequence, sequence.saturating_add(1));
                     }
                 }
                 ObservedSequenceState::UsedUpTo { producer, next } => {
                     let last = next.checked_sub(1);
-                    if let Some(sequence) = last.filter(|last| !self.reference_log.is_used(producer, *last)) {
-                        let producer = self.name(producer);
-                        self.report(GuaranteeViolation::Missing { producer, sequence });
+                    if let Some(sequence) =
+                        last.filter(|last| !self.reference_log.is_sequence_used(producer, *last))
+                    {
+                        let producer = self.producer_name(producer);
+                        self.report_violation(GuaranteeViolation::Missing { producer, sequence });
                     }
                 }
             }
@@ -200,7 +239,7 @@ impl HistoryChecker {
             // reported.
             let wrong = reader_state.batches.iter().find(|batch| !self.matches_log(batch));
             if let Some(IndexedBatch { offset, .. }) = wrong {
-                self.report(GuaranteeViolation::ReadDiffers { reader, offset: *offset });
+                self.report_violation(GuaranteeViolation::ReadDiffers { reader, offset: *offset });
             }
         }
     }
@@ -215,7 +254,10 @@ impl HistoryChecker {
             let sent = &self.attempts[read.producer as usize];
             let is_content = match skip {
                 0 => logged.digest == read.digest,
-                _ => sent.compare(read.first_sequence, read.end(), read.digest) != ContentMatch::Changed,
+                _ => {
+                    sent.compare_content(read.first_sequence, read.end_sequence(), read.digest)
+                        != ContentMatch::Changed
+                }
             };
             same && fits && is_content
         })

@@ -75,10 +75,10 @@ impl HistoryCheckResult {
 /// The progress of comparing one log with the reference log.
 #[derive(Debug, Default)]
 struct LogComparison {
-    batches: usize,
-    markers: usize,
-    differs: bool,
-    end: Option<u64>,
+    compared_batches: usize,
+    compared_markers: usize,
+    has_diverged: bool,
+    end_offset: Option<u64>,
 }
 
 /// The batches that one reader received.
@@ -97,12 +97,12 @@ enum ObservedSequenceState {
     UsedUpTo { producer: u32, next: u64 },
 }
 
-/// Checks a history against sequor's guarantees. Feed it the events in order with [`HistoryChecker::push`], and then
+/// Checks a history against sequor's guarantees. Feed it the events in order with [`HistoryChecker::process_event`], and then
 /// call [`HistoryChecker::finish`] for the result.
 #[derive(Debug, Default)]
 pub struct HistoryChecker {
     /// Number of brokers, or `None` until a history event has given it.
-    brokers: Option<u64>,
+    broker_count: Option<u64>,
     producer_ids: HashMap<String, u32>,
     attempts: Vec<ProducerAttempts>,
     /// Attempts without an outcome: the producer, and the index in its list of attempts.
@@ -114,7 +114,7 @@ pub struct HistoryChecker {
     /// was sent.
     pending_sequence_queries: HashMap<u64, (u32, u64)>,
     /// One past the highest offset that a client knows to be written.
-    known_end: u64,
+    known_end_offset: u64,
     /// The highest end offset in any response, and the ID of its query.
     max_reported_end: (u64, u64),
     reference_log: ReferenceLog,
@@ -136,12 +136,14 @@ impl HistoryChecker {
     }
 
     /// Consumes the next event.
-    pub fn push(&mut self, event: &HistoryEvent) {
+    pub fn process_event(&mut self, event: &HistoryEvent) {
         match event {
-            HistoryEvent::Started { brokers } => self.brokers = Some(*brokers),
-            HistoryEvent::Invoked { .. } => self.on_invoked(event),
-            HistoryEvent::Split { id, count, rest } => self.on_split(*id, *count, *rest),
-            HistoryEvent::Written { id, ranges, duplicate } => self.on_written(*id, ranges, *duplicate),
+            HistoryEvent::Started { brokers } => self.broker_count = Some(*brokers),
+            HistoryEvent::Invoked { .. } => self.on_append_invoked(event),
+            HistoryEvent::Split { id, count, rest } => self.on_append_split(*id, *count, *rest),
+            HistoryEvent::Written { id, ranges, duplicate } => {
+                self.on_append_written(*id, ranges, *duplicate);
+            }
             HistoryEvent::AlreadyWritten { id } => self.on_already_written(*id),
             HistoryEvent::Rejected { id, .. } => {
                 self.stats.rejected += 1;
@@ -169,17 +171,17 @@ impl HistoryChecker {
             HistoryEvent::SequenceQuery { id, producer } => self.on_sequence_query(*id, producer),
             HistoryEvent::NextSequence { id, next } => {
                 if let Some(producer) = self.on_sequence_unused(*id, *next) {
-                    self.attempts[producer as usize].mark_used(*next);
+                    self.attempts[producer as usize].mark_used_up_to(*next);
                     self.sequence_reports.push(ObservedSequenceState::UsedUpTo { producer, next: *next });
                 }
             }
             HistoryEvent::SequenceUnused { id, sequence } => _ = self.on_sequence_unused(*id, *sequence),
             HistoryEvent::EndQuery { id } => {
-                if self.pending_end_queries.insert(*id, self.known_end).is_some() {
+                if self.pending_end_queries.insert(*id, self.known_end_offset).is_some() {
                     self.report_malformed(format!("query {id} is sent twice"));
                 }
             }
-            HistoryEvent::EndResponse { id, end } => self.on_end_response(*id, *end),
+            HistoryEvent::EndResponse { id, end } => self.on_end_offset_response(*id, *end),
             HistoryEvent::Subscribed { reader, from } => self.on_subscribed(*reader, *from),
             HistoryEvent::Read { reader, batch: run } => self.on_read(*reader, run),
             HistoryEvent::LogBatch { broker, batch: run } => self.on_log_batch(*broker, run),
@@ -192,8 +194,8 @@ impl HistoryChecker {
             HistoryEvent::LogEnd { broker, end } => self.on_log_end(*broker, *end),
             HistoryEvent::Keys(event) => {
                 self.stats.keys += u64::from(matches!(event, KvHistoryEvent::Response { .. }));
-                let violation = self.kv_checker.push(event);
-                violation.into_iter().for_each(|broken| self.report(broken.into()));
+                let violation = self.kv_checker.process_event(event);
+                violation.into_iter().for_each(|broken| self.report_violation(broken.into()));
             }
             HistoryEvent::Fault { .. } => self.stats.faults += 1,
         }
@@ -202,13 +204,13 @@ impl HistoryChecker {
     fn on_already_written(&mut self, id: u64) {
         self.stats.already_written += 1;
         if let Some((producer, attempt)) = self.record_outcome(id, AppendAttemptOutcome::AlreadyWritten) {
-            self.attempts[producer as usize].mark_used(attempt.end());
+            self.attempts[producer as usize].mark_used_up_to(attempt.end_sequence());
         }
     }
 
     /// Returns the first violation found so far, if any.
     #[must_use]
-    pub fn violation(&self) -> Option<&GuaranteeViolation> {
+    pub fn first_violation(&self) -> Option<&GuaranteeViolation> {
         self.violations.first()
     }
 
@@ -216,15 +218,15 @@ impl HistoryChecker {
     #[must_use]
     pub fn finish(mut self) -> HistoryCheckResult {
         self.stats.unknown += self.pending_attempts.len() as u64;
-        match self.brokers {
+        match self.broker_count {
             None => self.report_malformed("it does not state the number of brokers".into()),
             Some(brokers) if brokers != self.stats.logs => {
                 self.report_malformed(format!("it has {brokers} brokers, but {} logs", self.stats.logs));
             }
             Some(_) => {}
         }
-        self.stats.log_records = self.reference_log.end();
-        self.stats.records = self.attempts.iter().map(ProducerAttempts::acknowledged).sum();
+        self.stats.log_records = self.reference_log.end_offset();
+        self.stats.records = self.attempts.iter().map(ProducerAttempts::acknowledged_record_count).sum();
         for producer in 0..self.attempts.len() {
             if let Some(epoch) = self.attempts[producer].sort() {
                 let name = &self.attempts[producer].name;
@@ -236,7 +238,7 @@ impl HistoryChecker {
         self.check_attempts();
         self.check_sequence_reports();
         self.check_readers();
-        self.kv_checker.finish().into_iter().for_each(|broken| self.report(broken.into()));
+        self.kv_checker.finish().into_iter().for_each(|broken| self.report_violation(broken.into()));
         HistoryCheckResult {
             stats: self.stats,
             violations: self.violations,
@@ -244,7 +246,7 @@ impl HistoryChecker {
         }
     }
 
-    fn report(&mut self, violation: GuaranteeViolation) {
+    fn report_violation(&mut self, violation: GuaranteeViolation) {
         self.violation_count += 1;
         if self.violations.len() < VIOLATIONS_MAX {
             self.violations.push(violation);
@@ -252,7 +254,7 @@ impl HistoryChecker {
     }
 
     fn report_malformed(&mut self, reason: String) {
-        self.report(GuaranteeViolation::Malformed(reason));
+        self.report_violation(GuaranteeViolation::Malformed(reason));
     }
 
     fn producer_id(&mut self, producer: &str) -> u32 {
@@ -265,17 +267,17 @@ impl HistoryChecker {
         id
     }
 
-    fn name(&self, producer: u32) -> String {
+    fn producer_name(&self, producer: u32) -> String {
         self.attempts[producer as usize].name.clone()
     }
 }
 
 /// Handlers for the history events of clients and readers.
 impl HistoryChecker {
-    fn on_invoked(&mut self, event: &HistoryEvent) {
+    fn on_append_invoked(&mut self, event: &HistoryEvent) {
         let HistoryEvent::Invoked { id, producer, epoch, first, count, digest } = event else { return };
         self.stats.requests += 1;
-        let (log_end, number) = (self.known_end, self.producer_id(producer));
+        let (log_end, number) = (self.known_end_offset, self.producer_id(producer));
         let attempts = &mut self.attempts[number as usize];
         let index = attempts.count();
         let same = attempts.add(*epoch, *first, *count, *digest, log_end);
@@ -289,7 +291,7 @@ impl HistoryChecker {
         }
     }
 
-    fn on_split(&mut self, id: u64, count: u32, rest: u64) {
+    fn on_append_split(&mut self, id: u64, count: u32, rest: u64) {
         let second = self.pending_attempts.get(&id).copied().and_then(|(producer, index)| {
             let position = self.attempts[producer as usize].split(index, count)?;
             Some((producer, position))
@@ -302,7 +304,7 @@ impl HistoryChecker {
         }
     }
 
-    fn on_written(&mut self, id: u64, ranges: &[OffsetRange], duplicate: bool) {
+    fn on_append_written(&mut self, id: u64, ranges: &[OffsetRange], duplicate: bool) {
         self.stats.written += 1;
         self.stats.duplicates += u64::from(duplicate);
         let acknowledged: u64 = ranges.iter().map(|range| u64::from(range.count)).sum();
@@ -311,17 +313,17 @@ impl HistoryChecker {
         else {
             return;
         };
-        let AppendAttempt { min_offset, first_sequence: mut first, count, .. } = attempt;
-        if acknowledged != u64::from(count) {
+        let AppendAttempt { min_offset, first_sequence: mut first, record_count, .. } = attempt;
+        if acknowledged != u64::from(record_count) {
             self.report_malformed(format!(
-                "attempt {id} has {count} records, but {acknowledged} were acknowledged"
+                "attempt {id} has {record_count} records, but {acknowledged} were acknowledged"
             ));
         }
-        self.attempts[producer as usize].mark_used(attempt.end());
+        self.attempts[producer as usize].mark_used_up_to(attempt.end_sequence());
         for range in ranges {
             if range.offset < min_offset {
-                let (producer, sequence, offset) = (self.name(producer), first, range.offset);
-                self.report(GuaranteeViolation::RealTimeOrder {
+                let (producer, sequence, offset) = (self.producer_name(producer), first, range.offset);
+                self.report_violation(GuaranteeViolation::RealTimeOrder {
                     producer,
                     sequence,
                     offset,
@@ -329,7 +331,7 @@ impl HistoryChecker {
                 });
             }
             first = first.saturating_add(range.count.into());
-            self.known_end = self.known_end.max(range.end());
+            self.known_end_offset = self.known_end_offset.max(range.end_offset());
         }
     }
 
@@ -350,13 +352,13 @@ impl HistoryChecker {
     /// ID.
     fn mark_used_up_to(&mut self, producer: &str, next: u64) -> u32 {
         let producer = self.producer_id(producer);
-        self.attempts[producer as usize].mark_used(next);
+        self.attempts[producer as usize].mark_used_up_to(next);
         producer
     }
 
     fn on_sequence_query(&mut self, id: u64, producer: &str) {
         let producer = self.producer_id(producer);
-        let used = self.attempts[producer as usize].used_end();
+        let used = self.attempts[producer as usize].used_end_sequence();
         if self.pending_sequence_queries.insert(id, (producer, used)).is_some() {
             self.report_malformed(format!("query {id} is sent twice"));
         }
@@ -369,18 +371,20 @@ impl HistoryChecker {
             return None;
         };
         if reported < used {
-            let producer = self.name(producer);
-            self.report(GuaranteeViolation::StaleSequence { id, producer, reported, used });
+            let producer = self.producer_name(producer);
+            self.report_violation(GuaranteeViolation::StaleSequence { id, producer, reported, used });
         }
         Some(producer)
     }
 
-    fn on_end_response(&mut self, id: u64, reported: u64) {
+    fn on_end_offset_response(&mut self, id: u64, reported: u64) {
         self.stats.ends += 1;
-        self.known_end = self.known_end.max(reported);
+        self.known_end_offset = self.known_end_offset.max(reported);
         self.max_reported_end = self.max_reported_end.max((reported, id));
         match self.pending_end_queries.remove(&id) {
-            Some(end) if reported < end => self.report(GuaranteeViolation::StaleEnd { id, reported, end }),
+            Some(end) if reported < end => {
+                self.report_violation(GuaranteeViolation::StaleEnd { id, reported, end });
+            }
             Some(_) => {}
             None => self.report_malformed(format!("query {id} has a response but was never sent")),
         }
@@ -398,10 +402,10 @@ impl HistoryChecker {
         let run = IndexedBatch::new(self.producer_id(&run.producer), run);
         let reader_state = self.readers.entry(reader).or_default();
         let expected = reader_state.next_offset.replace(run.end_offset()).unwrap_or(run.offset);
-        self.known_end = self.known_end.max(run.end_offset());
+        self.known_end_offset = self.known_end_offset.max(run.end_offset());
         reader_state.batches.push(run);
         if expected != run.offset {
-            self.report(GuaranteeViolation::Misread { reader, expected, found: run.offset });
+            self.report_violation(GuaranteeViolation::Misread { reader, expected, found: run.offset });
         }
     }
 }
@@ -412,14 +416,18 @@ impl HistoryChecker {
         let producer = self.producer_id(&run.producer);
         let batch = IndexedBatch::new(producer, run);
         if *self.reference_broker.get_or_insert(broker) != broker {
-            return self.compare(broker, batch.offset, |comparison, reference| {
-                comparison.batches += 1;
-                reference.batches.get(comparison.batches - 1) == Some(&batch)
+            return self.compare_with_reference(broker, batch.offset, |comparison, reference| {
+                comparison.compared_batches += 1;
+                reference.batches.get(comparison.compared_batches - 1) == Some(&batch)
             });
         }
-        let expected = self.reference_log.end();
+        let expected = self.reference_log.end_offset();
         if batch.offset != expected {
-            self.report(GuaranteeViolation::NotContiguous { broker, expected, found: batch.offset });
+            self.report_violation(GuaranteeViolation::NotContiguous {
+                broker,
+                expected,
+                found: batch.offset,
+            });
         }
         let continuity = self.reference_log.push(batch);
         self.check_continuity(continuity, producer, batch.epoch, batch.first_sequence, batch.offset);
@@ -427,12 +435,12 @@ impl HistoryChecker {
 
     fn on_log_marker(&mut self, broker: u64, producer: &str, kind: ProducerMarkerKind) {
         let producer = self.producer_id(producer);
-        let offset = self.reference_log.end();
+        let offset = self.reference_log.end_offset();
         if *self.reference_broker.get_or_insert(broker) != broker {
-            return self.compare(broker, offset, |comparison, reference| {
-                comparison.markers += 1;
-                let mark = ProducerMarker { batches_before: comparison.batches, producer, kind };
-                reference.markers.get(comparison.markers - 1) == Some(&mark)
+            return self.compare_with_reference(broker, offset, |comparison, reference| {
+                comparison.compared_markers += 1;
+                let mark = ProducerMarker { batches_before: comparison.compared_batches, producer, kind };
+                reference.markers.get(comparison.compared_markers - 1) == Some(&mark)
             });
         }
         let continuity = self.reference_log.push_marker(producer, kind);
@@ -451,8 +459,8 @@ impl HistoryChecker {
         sequence: u64,
         offset: u64,
     ) {
-        let producer = self.name(producer);
-        self.report(match continuity {
+        let producer = self.producer_name(producer);
+        self.report_violation(match continuity {
             SequenceContinuity::Valid => return,
             SequenceContinuity::Empty => GuaranteeViolation::Empty { producer, offset },
             SequenceContinuity::Fenced { current_epoch: by } => {
@@ -470,30 +478,30 @@ impl HistoryChecker {
     }
 
     /// Compares the next item of a log with the reference log. Stops comparing that log after the first difference.
-    fn compare(
+    fn compare_with_reference(
         &mut self,
         broker: u64,
         offset: u64,
         same: impl FnOnce(&mut LogComparison, &ReferenceLog) -> bool,
     ) {
         let comparison = self.log_comparisons.entry(broker).or_default();
-        if comparison.differs || same(comparison, &self.reference_log) {
+        if comparison.has_diverged || same(comparison, &self.reference_log) {
             return;
         }
-        comparison.differs = true;
+        comparison.has_diverged = true;
         let reference = self.reference_broker.unwrap_or(broker);
-        self.report(GuaranteeViolation::LogsDiffer { broker, reference, offset });
+        self.report_violation(GuaranteeViolation::LogsDiffer { broker, reference, offset });
     }
 
     fn on_log_end(&mut self, broker: u64, end: u64) {
         self.stats.logs += 1;
         if *self.reference_broker.get_or_insert(broker) == broker {
-            let found = self.reference_log.end();
+            let found = self.reference_log.end_offset();
             if found != end {
-                self.report(GuaranteeViolation::NotContiguous { broker, expected: end, found });
+                self.report_violation(GuaranteeViolation::NotContiguous { broker, expected: end, found });
             }
         } else {
-            self.log_comparisons.entry(broker).or_default().end = Some(end);
+            self.log_comparisons.entry(broker).or_default().end_offset = Some(end);
         }
     }
 }

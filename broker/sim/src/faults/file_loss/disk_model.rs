@@ -19,7 +19,7 @@ use sequor_wal::{
     BlockKind, Disk, EntryId, Index, RawLogItem, Term, Vote, disk::memory::MemoryDisk, inspect,
 };
 
-use super::super::data_dir_file_names::{IDENTITY_FILE, VOTE_FILE, segment, segment_id};
+use super::super::data_dir_file_names::{IDENTITY_FILE, VOTE_FILE, segment_file_name, segment_id};
 use crate::brokers::machine::DurableState;
 
 const CHECKPOINT_PREFIX: &str = "checkpoint-";
@@ -53,7 +53,7 @@ pub(super) struct DiskModel {
     pub(super) segments: BTreeMap<u64, Vec<Block>>,
     /// The segments that end in a torn write, each with the index of the next expected entry. A later truncation block
     /// supersedes each torn write, but that block can be lost too.
-    pub(super) torn_ends: BTreeMap<u64, Index>,
+    pub(super) torn_segment_ends: BTreeMap<u64, Index>,
 }
 
 /// How a file loss affects a data directory.
@@ -74,8 +74,11 @@ impl DiskModel {
         let names = disk.list().expect("no disk fails in this profile");
         let inspection = inspect(disk).expect("no disk fails in this profile");
         // Runs with file losses write no checkpoints.
-        let found =
-            inspection.findings().listed().iter().find(|found| !found.file.starts_with(CHECKPOINT_PREFIX));
+        let found = inspection
+            .findings()
+            .first_findings()
+            .iter()
+            .find(|found| !found.file.starts_with(CHECKPOINT_PREFIX));
         assert_eq!(found, None, "the disk was corrupt before the loss");
         let ids = names.iter().filter_map(|name| segment_id(name));
         let mut segments: BTreeMap<u64, Vec<Block>> = ids.map(|id| (id, Vec::new())).collect();
@@ -86,8 +89,8 @@ impl DiskModel {
                 RawLogItem::Block(block) => {
                     last = segment_id(&block.file).expect("a block is stored in a segment");
                     let truncates_after =
-                        (block.kind == BlockKind::Truncation).then_some(block.previous.index);
-                    last_index = block.previous.index;
+                        (block.kind == BlockKind::Truncation).then_some(block.prev_entry.index);
+                    last_index = block.prev_entry.index;
                     let blocks = segments.get_mut(&last).expect("the segment was listed");
                     blocks.push(Block { truncates_after, entries: Vec::new() });
                 }
@@ -96,7 +99,7 @@ impl DiskModel {
                     last_index = index;
                     let block = segments.get_mut(&last).and_then(|blocks| blocks.last_mut());
                     let block = block.expect("an entry comes after its block");
-                    block.entries.push(EntryId { index, term, chain: walked.chain });
+                    block.entries.push(EntryId { index, term, chained_crc: walked.chained_crc });
                 }
                 RawLogItem::Fault(fault) => {
                     let id = segment_id(&fault.corruption.file).expect("only segments are walked");
@@ -108,9 +111,9 @@ impl DiskModel {
         Self {
             has_identity,
             vote: inspection.vote(),
-            newest_segment: inspection.newest_segment(),
+            newest_segment: inspection.newest_segment_id(),
             segments,
-            torn_ends: torn,
+            torn_segment_ends: torn,
         }
     }
 
@@ -146,7 +149,7 @@ impl DiskModel {
             return FileLossImpact::Nothing;
         }
         let remaining = old.iter().zip(&new).take_while(|(old, new)| old == new).count() as Index;
-        let expected = DurableState { last: new.last().copied(), vote: after.vote.unwrap_or_default() };
+        let expected = DurableState { last_entry: new.last().copied(), vote: after.vote.unwrap_or_default() };
         FileLossImpact::Undetectable { remaining_index: remaining, expected }
     }
 
@@ -157,22 +160,21 @@ impl DiskModel {
             return Some(IDENTITY_FILE.into());
         }
         if after.newest_segment > 0 && !after.segments.contains_key(&after.newest_segment) {
-            return Some(segment(after.newest_segment));
+            return Some(segment_file_name(after.newest_segment));
         }
         if let Some((next_index, _)) =
             (1..).zip(after.segments.keys()).find(|(next_index, id)| next_index != *id)
         {
-            return Some(segment(next_index));
+            return Some(segment_file_name(next_index));
         }
         if let Some(id) =
             self.segments.iter().find_map(|(id, blocks)| after.segment_revealing_gap(*id, blocks))
         {
             // If the truncation that covered a torn end is lost, the torn end looks like corrupt synced data.
-            let torn = after
-                .torn_ends
-                .iter()
-                .find(|(torn, next_index)| **torn < id && !after.is_hidden(**torn, **next_index));
-            return Some(segment(torn.map_or(id, |(torn, _)| *torn)));
+            let torn = after.torn_segment_ends.iter().find(|(torn, next_index)| {
+                **torn < id && !after.is_truncated_by_later_segment(**torn, **next_index)
+            });
+            return Some(segment_file_name(torn.map_or(id, |(torn, _)| *torn)));
         }
         let is_outdated = match after.vote {
             None => !after.segments.is_empty(),
@@ -187,11 +189,11 @@ impl DiskModel {
         let missing = blocks.get(remaining..).unwrap_or_default();
         let first = missing.iter().find_map(Block::first_affected_index)?;
         let (next, _) = self.segments.range(id + 1..).find(|(_, blocks)| !blocks.is_empty())?;
-        (!self.is_hidden(id, first)).then_some(*next)
+        (!self.is_truncated_by_later_segment(id, first)).then_some(*next)
     }
 
     /// Returns whether a segment after segment `id` truncates the log before `index`.
-    fn is_hidden(&self, id: u64, index: Index) -> bool {
+    fn is_truncated_by_later_segment(&self, id: u64, index: Index) -> bool {
         let later = self.segments.range(id + 1..).flat_map(|(_, blocks)| blocks);
         later.filter_map(|block| block.truncates_after).any(|kept| kept < index)
     }
@@ -206,13 +208,13 @@ impl DiskModel {
 mod tests {
     use super::*;
 
-    fn entries(from: Index, to: Index, term: Term) -> Block {
-        let entry = |index| EntryId { index, term, chain: u32::try_from(index * 10 + term).unwrap() };
+    fn block_with_entries(from: Index, to: Index, term: Term) -> Block {
+        let entry = |index| EntryId { index, term, chained_crc: u32::try_from(index * 10 + term).unwrap() };
         Block { truncates_after: None, entries: (from..=to).map(entry).collect() }
     }
 
-    fn truncating(from: Index, to: Index, term: Term) -> Block {
-        Block { truncates_after: Some(from - 1), ..entries(from, to, term) }
+    fn truncating_block(from: Index, to: Index, term: Term) -> Block {
+        Block { truncates_after: Some(from - 1), ..block_with_entries(from, to, term) }
     }
 
     const SYNC_MARKER: Block = Block { truncates_after: None, entries: Vec::new() };
@@ -222,22 +224,22 @@ mod tests {
     }
 
     /// Returns four segments: the second has a torn end, the third truncates it, and the fourth is preallocated.
-    fn intact() -> DiskModel {
+    fn intact_disk() -> DiskModel {
         let segments = [
-            vec![entries(1, 3, 1), entries(4, 5, 1)],
-            vec![entries(6, 6, 1), entries(7, 9, 1), SYNC_MARKER],
-            vec![truncating(8, 10, 2), entries(11, 11, 2)],
+            vec![block_with_entries(1, 3, 1), block_with_entries(4, 5, 1)],
+            vec![block_with_entries(6, 6, 1), block_with_entries(7, 9, 1), SYNC_MARKER],
+            vec![truncating_block(8, 10, 2), block_with_entries(11, 11, 2)],
             vec![],
         ];
         let torn = BTreeMap::from([(2, 10)]);
         let segments = (1..).zip(segments).collect();
-        DiskModel { has_identity: true, vote: vote(3), newest_segment: 3, segments, torn_ends: torn }
+        DiskModel { has_identity: true, vote: vote(3), newest_segment: 3, segments, torn_segment_ends: torn }
     }
 
-    fn effect_of(change: impl FnOnce(&mut DiskModel)) -> FileLossImpact {
-        let mut after = intact();
+    fn loss_impact_of(change: impl FnOnce(&mut DiskModel)) -> FileLossImpact {
+        let mut after = intact_disk();
         change(&mut after);
-        intact().classify_loss(&after)
+        intact_disk().classify_loss(&after)
     }
 
     fn inconsistent_at(file: impl Into<String>) -> FileLossImpact {
@@ -246,32 +248,38 @@ mod tests {
 
     #[test]
     fn truncated_entries_are_not_part_of_the_log() {
-        let log = intact().visible_log();
+        let log = intact_disk().visible_log();
         assert!((1..).zip(&log).all(|(index, entry)| entry.index == index));
         assert_eq!(log.iter().map(|entry| entry.term).collect::<Vec<_>>(), [1, 1, 1, 1, 1, 1, 1, 2, 2, 2, 2]);
     }
 
     #[test]
     fn missing_file_makes_the_directory_inconsistent() {
-        assert_eq!(effect_of(|after| after.has_identity = false), inconsistent_at(IDENTITY_FILE));
-        assert_eq!(effect_of(|after| after.vote = None), inconsistent_at(VOTE_FILE));
+        assert_eq!(loss_impact_of(|after| after.has_identity = false), inconsistent_at(IDENTITY_FILE));
+        assert_eq!(loss_impact_of(|after| after.vote = None), inconsistent_at(VOTE_FILE));
         for id in 1..=3 {
-            assert_eq!(effect_of(|after| drop(after.segments.remove(&id))), inconsistent_at(segment(id)));
+            assert_eq!(
+                loss_impact_of(|after| drop(after.segments.remove(&id))),
+                inconsistent_at(segment_file_name(id))
+            );
         }
     }
 
     #[test]
     fn lost_preallocated_segment_is_harmless_and_vote_file_reveals_lost_last_segment() {
-        assert_eq!(effect_of(|after| drop(after.segments.remove(&4))), FileLossImpact::Nothing);
-        assert_eq!(effect_of(|after| after.segments.retain(|id, _| *id < 3)), inconsistent_at(segment(3)));
+        assert_eq!(loss_impact_of(|after| drop(after.segments.remove(&4))), FileLossImpact::Nothing);
+        assert_eq!(
+            loss_impact_of(|after| after.segments.retain(|id, _| *id < 3)),
+            inconsistent_at(segment_file_name(3))
+        );
         let last_two = |after: &mut DiskModel| {
             after.segments.retain(|id, _| *id < 3);
             after.newest_segment = 2;
         };
-        let last = EntryId { index: 9, term: 1, chain: 91 };
-        let expected = DurableState { last: Some(last), vote: intact().vote.unwrap() };
+        let last = EntryId { index: 9, term: 1, chained_crc: 91 };
+        let expected = DurableState { last_entry: Some(last), vote: intact_disk().vote.unwrap() };
         assert_eq!(
-            effect_of(last_two),
+            loss_impact_of(last_two),
             FileLossImpact::Undetectable { remaining_index: 7, expected },
             "the truncated entries are visible again"
         );
@@ -281,15 +289,25 @@ mod tests {
     fn stale_segment_is_inconsistent_unless_a_later_truncation_hides_it() {
         let keep =
             |id, blocks| move |after: &mut DiskModel| after.segments.get_mut(&id).unwrap().truncate(blocks);
-        assert_eq!(effect_of(keep(1, 1)), inconsistent_at(segment(2)));
-        assert_eq!(effect_of(keep(1, 0)), inconsistent_at(segment(2)));
-        assert_eq!(effect_of(keep(2, 1)), inconsistent_at(segment(3)), "entry 7 is not hidden");
-        assert_eq!(effect_of(keep(2, 2)), FileLossImpact::Nothing, "only the sync marker is missing");
-        assert!(matches!(effect_of(keep(3, 1)), FileLossImpact::Undetectable { remaining_index: 10, .. }));
-        assert!(matches!(effect_of(keep(3, 0)), FileLossImpact::Undetectable { remaining_index: 7, .. }));
-        let mut before = intact();
-        before.segments.get_mut(&2).unwrap()[1] = entries(7, 7, 1);
-        before.segments.get_mut(&2).unwrap()[2] = entries(8, 9, 1);
+        assert_eq!(loss_impact_of(keep(1, 1)), inconsistent_at(segment_file_name(2)));
+        assert_eq!(loss_impact_of(keep(1, 0)), inconsistent_at(segment_file_name(2)));
+        assert_eq!(
+            loss_impact_of(keep(2, 1)),
+            inconsistent_at(segment_file_name(3)),
+            "entry 7 is not hidden"
+        );
+        assert_eq!(loss_impact_of(keep(2, 2)), FileLossImpact::Nothing, "only the sync marker is missing");
+        assert!(matches!(
+            loss_impact_of(keep(3, 1)),
+            FileLossImpact::Undetectable { remaining_index: 10, .. }
+        ));
+        assert!(matches!(
+            loss_impact_of(keep(3, 0)),
+            FileLossImpact::Undetectable { remaining_index: 7, .. }
+        ));
+        let mut before = intact_disk();
+        before.segments.get_mut(&2).unwrap()[1] = block_with_entries(7, 7, 1);
+        before.segments.get_mut(&2).unwrap()[2] = block_with_entries(8, 9, 1);
         let mut after = before.clone();
         after.segments.get_mut(&2).unwrap().truncate(2);
         assert_eq!(
@@ -301,27 +319,28 @@ mod tests {
 
     #[test]
     fn torn_end_without_its_truncation_is_the_first_inconsistency() {
-        let mut before = intact();
-        before.segments.insert(4, vec![entries(12, 12, 2)]);
+        let mut before = intact_disk();
+        before.segments.insert(4, vec![block_with_entries(12, 12, 2)]);
         let mut after = before.clone();
         after.segments.insert(3, vec![]);
-        assert_eq!(before.classify_loss(&after), inconsistent_at(segment(2)));
-        after.torn_ends.clear();
-        assert_eq!(before.classify_loss(&after), inconsistent_at(segment(4)));
+        assert_eq!(before.classify_loss(&after), inconsistent_at(segment_file_name(2)));
+        after.torn_segment_ends.clear();
+        assert_eq!(before.classify_loss(&after), inconsistent_at(segment_file_name(4)));
     }
 
     #[test]
     fn stale_vote_is_detected_if_an_entry_has_a_later_term() {
-        assert_eq!(effect_of(|after| after.vote = vote(1)), inconsistent_at(VOTE_FILE));
-        let expected = DurableState { last: intact().visible_log().last().copied(), vote: vote(2).unwrap() };
+        assert_eq!(loss_impact_of(|after| after.vote = vote(1)), inconsistent_at(VOTE_FILE));
+        let expected =
+            DurableState { last_entry: intact_disk().visible_log().last().copied(), vote: vote(2).unwrap() };
         assert_eq!(
-            effect_of(|after| after.vote = vote(2)),
+            loss_impact_of(|after| after.vote = vote(2)),
             FileLossImpact::Undetectable { remaining_index: 11, expected }
         );
         let hidden = |after: &mut DiskModel| {
-            after.segments.get_mut(&2).unwrap()[2] = entries(10, 10, 4);
+            after.segments.get_mut(&2).unwrap()[2] = block_with_entries(10, 10, 4);
         };
-        let mut before = intact();
+        let mut before = intact_disk();
         hidden(&mut before);
         assert_eq!(before.classify_loss(&before), inconsistent_at(VOTE_FILE), "a truncation hides no term");
     }
@@ -332,9 +351,9 @@ mod tests {
             after.segments.remove(&4);
             after.newest_segment = 2;
             after.segments.insert(3, vec![]);
-            after.segments.insert(2, vec![entries(6, 6, 1)]);
+            after.segments.insert(2, vec![block_with_entries(6, 6, 1)]);
             after.vote = vote(1);
         };
-        assert!(matches!(effect_of(older), FileLossImpact::Undetectable { remaining_index: 6, .. }));
+        assert!(matches!(loss_impact_of(older), FileLossImpact::Undetectable { remaining_index: 6, .. }));
     }
 }

@@ -56,7 +56,7 @@ use sequor_wal::{Disk, EntryId, IdentityFileError, Index, Term, disk::memory::Me
 use self::disk_model::{DiskModel, FileLossImpact, Files};
 use super::{
     Fault, FaultProfile,
-    data_dir_file_names::{IDENTITY_FILE, VOTE_FILE, segment},
+    data_dir_file_names::{IDENTITY_FILE, VOTE_FILE, segment_file_name},
     file_loss_kind::FileLossKind,
 };
 use crate::{
@@ -64,8 +64,8 @@ use crate::{
         cluster::machine_index,
         machine::{CrashKind, SimMachine, StartError},
     },
-    checks::invariants::{InvariantViolation, violated},
-    random::{chance, pick, within},
+    checks::invariants::{InvariantViolation, violation_error},
+    random::{chance_per_mille, pick, random_in_range},
     world::{RECOVERY_TIMEOUT_US, SimEvent, SimWorld},
 };
 
@@ -111,7 +111,7 @@ struct PendingRejoin {
 struct ObservedLeader {
     id: u64,
     term: Term,
-    last: EntryId,
+    last_entry: EntryId,
 }
 
 /// A loss of acknowledged entries that the leader has yet to detect and report to the affected broker.
@@ -121,20 +121,20 @@ struct PendingLossDetection {
     /// The start of the current period without other broker faults.
     fault_free_since: MonotonicTime,
     acked_index: Index,
-    remaining_index: Index,
+    last_surviving_index: Index,
 }
 
 /// The simulator's bookkeeping for file-loss faults.
 #[derive(Debug, Default)]
 pub(crate) struct FileLossTracker {
     enabled: bool,
-    copies: Vec<DiskCopy>,
+    disk_copies: Vec<DiskCopy>,
     /// The last index that a broker has acknowledged to the leader of a term.
     acked_indexes: BTreeMap<(Term, u64), Index>,
     pending_rejoin: Option<PendingRejoin>,
     pending_detection: Option<PendingLossDetection>,
     /// The broker that lost files, and when it last rejoined with missing data.
-    rejoined: Option<(u64, MonotonicTime)>,
+    last_rejoin: Option<(u64, MonotonicTime)>,
     /// The time of the last broker fault.
     last_fault: MonotonicTime,
 }
@@ -150,13 +150,14 @@ impl FileLossTracker {
     }
 
     /// Returns whether every detectable loss has been detected.
-    pub(crate) fn all_detected(&self) -> bool {
+    pub(crate) fn all_losses_detected(&self) -> bool {
         self.pending_detection.is_none()
     }
 
     /// Returns whether the broker is not waiting to rejoin after a loss, and has not rejoined after time `at`.
     pub(crate) fn is_stable_since(&self, broker: u64, at: MonotonicTime) -> bool {
-        let is_late = self.rejoined.is_some_and(|(victim, rejoined_at)| victim == broker && rejoined_at > at);
+        let is_late =
+            self.last_rejoin.is_some_and(|(victim, rejoined_at)| victim == broker && rejoined_at > at);
         !is_late && !self.must_stay_down(broker)
     }
 
@@ -193,11 +194,11 @@ impl FileLossTracker {
 impl SimWorld {
     /// Takes a copy of the synced contents of a broker's disk.
     pub(crate) fn copy_disk(&mut self, broker: u64) {
-        if self.machine(broker).halted || self.losses.must_stay_down(broker) {
+        if self.machine(broker).is_halted || self.file_losses.must_stay_down(broker) {
             return;
         }
-        let copy = DiskCopy::of(self.machine(broker).disk(), MemoryDisk::durable_image);
-        let copies = &mut self.losses.copies;
+        let copy = DiskCopy::from_disk(self.machine(broker).disk(), MemoryDisk::durable_file_content);
+        let copies = &mut self.file_losses.disk_copies;
         if copies.len() == COPIES_MAX {
             copies.remove(0);
         }
@@ -212,16 +213,16 @@ impl SimWorld {
         crash_kind: CrashKind,
         down_us: u64,
     ) -> Result<(), InvariantViolation> {
-        if self.machine(broker).halted
-            || self.machine(broker).must_detect_loss
-            || self.losses.pending_rejoin.is_some()
+        if self.machine(broker).is_halted
+            || self.machine(broker).must_detect_data_loss
+            || self.file_losses.pending_rejoin.is_some()
         {
             return Ok(());
         }
         self.crash_broker(broker, crash_kind, Some(down_us))?;
         let machine = &self.machines[machine_index(broker)];
-        let before = DiskCopy::of(machine.disk(), MemoryDisk::image);
-        let Some(after) = before.with_loss(kind, &self.losses.copies, &mut self.random) else {
+        let before = DiskCopy::from_disk(machine.disk(), MemoryDisk::file_content);
+        let Some(after) = before.with_loss(kind, &self.file_losses.disk_copies, &mut self.random) else {
             // The disk has no file of this kind to lose yet. A broker that was running still restarts.
             return Ok(());
         };
@@ -229,7 +230,7 @@ impl SimWorld {
         self.coverage.record(Fault::LoseFiles { broker, kind, crash_kind, down_us }.name());
         let loss = before.model.classify_loss(&after.model);
         let voted = before.model.vote.map_or(0, |vote| vote.term);
-        self.losses.pending_rejoin = Some(PendingRejoin {
+        self.file_losses.pending_rejoin = Some(PendingRejoin {
             broker,
             kind,
             loss,
@@ -243,19 +244,19 @@ impl SimWorld {
 
     /// Restarts a broker whose disk has lost data, if that is safe by now.
     pub(crate) fn try_rejoin(&mut self, broker: u64) -> Result<(), InvariantViolation> {
-        let Some(mut rejoin) = self.losses.pending_rejoin.take() else { return Ok(()) };
+        let Some(mut rejoin) = self.file_losses.pending_rejoin.take() else { return Ok(()) };
         match rejoin.loss.clone() {
             FileLossImpact::Nothing => {
-                self.coverage.record(rejoin.kind.label_nothing_lost());
-                self.start(broker)
+                self.coverage.record(rejoin.kind.nothing_lost_label());
+                self.start_broker(broker)
             }
             FileLossImpact::Inconsistent { file } => {
                 self.check_start_fails(broker, &file, &rejoin)?;
                 if rejoin.kind == FileLossKind::NewestSegments
-                    && chance(&mut self.random, FETCH_FROM_PEERS_PER_MILLE)
+                    && chance_per_mille(&mut self.random, FETCH_FROM_PEERS_PER_MILLE)
                 {
                     // Discard the disk copies: segments fetched from peers have a different block layout.
-                    self.losses.copies.clear();
+                    self.file_losses.disk_copies.clear();
                     self.start_log_tail_recovery(broker);
                     return Ok(());
                 }
@@ -265,30 +266,30 @@ impl SimWorld {
             }
             FileLossImpact::Undetectable { remaining_index: left, expected } => {
                 let Some(leader) = self.leader_if_safe_to_rejoin(&mut rejoin) else {
-                    self.losses.pending_rejoin = Some(rejoin);
+                    self.file_losses.pending_rejoin = Some(rejoin);
                     self.schedule_after(REJOIN_CHECK_INTERVAL_US, SimEvent::Rejoin { broker });
                     return Ok(());
                 };
                 // Discard the disk copies: the broker's log may diverge from them from now on.
-                self.losses.copies.clear();
-                self.losses.rejoined = Some((broker, self.now));
+                self.file_losses.disk_copies.clear();
+                self.file_losses.last_rejoin = Some((broker, self.now));
                 self.machine(broker).set_expected_durable_state(expected);
                 let acked_index =
-                    self.losses.acked_indexes.get(&(leader.term, broker)).copied().unwrap_or_default();
+                    self.file_losses.acked_indexes.get(&(leader.term, broker)).copied().unwrap_or_default();
                 if acked_index > left {
-                    self.machine(broker).must_detect_loss = true;
-                    self.losses.pending_detection = Some(PendingLossDetection {
+                    self.machine(broker).must_detect_data_loss = true;
+                    self.file_losses.pending_detection = Some(PendingLossDetection {
                         leader,
                         fault_free_since: self.now,
                         acked_index,
-                        remaining_index: left,
+                        last_surviving_index: left,
                     });
                 } else {
                     self.coverage.record(
-                        rejoin.kind.label_undetected(left < rejoin.disk_before_loss.model.last_index()),
+                        rejoin.kind.undetected_label(left < rejoin.disk_before_loss.model.last_index()),
                     );
                 }
-                self.start(broker)?;
+                self.start_broker(broker)?;
                 if acked_index > left {
                     self.schedule_after(RECOVERY_TIMEOUT_US, SimEvent::CheckLossDetected { broker });
                 }
@@ -306,29 +307,29 @@ impl SimWorld {
         rejoin: &PendingRejoin,
     ) -> Result<(), InvariantViolation> {
         let (kind, remains) = (rejoin.kind, &rejoin.disk_before_loss.model);
-        let left = files_of(self.machine(broker).disk(), MemoryDisk::image);
+        let left = files_of(self.machine(broker).disk(), MemoryDisk::file_content);
         for _ in 0..2 {
             match self.machines[machine_index(broker)].start(&mut self.random, self.now) {
                 Ok(()) => {
-                    return violated(format!(
+                    return violation_error(format!(
                         "broker {broker} starts although {file} is missing or outdated: {kind:?}"
                     ));
                 }
                 Err(error) if blames_file(&error, file) => {}
                 Err(error) => {
-                    return violated(format!(
+                    return violation_error(format!(
                         "broker {broker} fails to start, but not because of {file} ({kind:?}): {error}"
                     ));
                 }
             }
-            let found = files_of(self.machine(broker).disk(), MemoryDisk::image);
+            let found = files_of(self.machine(broker).disk(), MemoryDisk::file_content);
             if let Some(changed) = first_illegal_change(remains, &left, &found) {
-                return violated(format!(
+                return violation_error(format!(
                     "broker {broker} fails to start ({kind:?}), but modifies {changed}"
                 ));
             }
         }
-        self.coverage.record(kind.label_start_failed());
+        self.coverage.record(kind.start_failed_label());
         Ok(())
     }
 
@@ -343,16 +344,22 @@ impl SimWorld {
             .filter(|machine| machine.is_awake())
             .filter_map(|machine| machine.core.as_ref())
             .collect();
-        let status =
-            cores.iter().find(|core| core.is_leader()).map(|core| (core.status(), core.log().last()));
-        let leader = status.map(|(status, last)| ObservedLeader { id: status.id.0, term: status.term, last });
+        let status = cores
+            .iter()
+            .find(|core| core.is_leader())
+            .map(|core| (core.status(), core.log().last_entry_id()));
+        let leader = status.map(|(status, last_entry)| ObservedLeader {
+            id: status.id.0,
+            term: status.term,
+            last_entry,
+        });
         let before = std::mem::replace(&mut rejoin.previous_leader, leader);
         let (leader, before) = (leader?, before?);
         let has_all = |core: &&BrokerCore| {
             core.leader().is_some_and(|followed| followed.0 == leader.id)
                 && core.status().term == leader.term
-                && core.log().durable() >= before.last.index
-                && core.log().position(before.last.index).ok().flatten() == Some(before.last)
+                && core.log().durable_index() >= before.last_entry.index
+                && core.log().entry_id(before.last_entry.index).ok().flatten() == Some(before.last_entry)
         };
         let is_safe = cores.len() == others.len()
             && (before.id, before.term) == (leader.id, leader.term)
@@ -362,12 +369,12 @@ impl SimWorld {
     }
 
     /// Records that a broker has stopped because it detected data loss. The broker stays down.
-    pub(crate) fn stop_for_loss(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+    pub(crate) fn stop_for_data_loss(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         self.coverage.record("stopped after detecting data loss");
         let machine = self.machine(broker);
-        machine.halted = true;
-        machine.must_detect_loss = false;
-        self.losses.pending_detection = None;
+        machine.is_halted = true;
+        machine.must_detect_data_loss = false;
+        self.file_losses.pending_detection = None;
         self.crash_broker(broker, CrashKind::Kill, Some(0))
     }
 
@@ -379,8 +386,8 @@ impl SimWorld {
             leader,
             fault_free_since: since,
             acked_index,
-            remaining_index: left,
-        }) = self.losses.pending_detection
+            last_surviving_index: left,
+        }) = self.file_losses.pending_detection
         else {
             return Ok(());
         };
@@ -388,21 +395,21 @@ impl SimWorld {
         if !self.core(leader.id).is_some_and(|core| leads(core)) {
             // The broker has acknowledged nothing to the new leader yet, so that leader simply repairs its log.
             self.coverage.record("loss not reported: leader changed");
-            self.losses.pending_detection = None;
+            self.file_losses.pending_detection = None;
             return Ok(());
         }
-        if self.losses.last_fault > since || !self.is_awake(broker) {
-            self.losses.pending_detection = Some(PendingLossDetection {
+        if self.file_losses.last_fault > since || !self.is_broker_awake(broker) {
+            self.file_losses.pending_detection = Some(PendingLossDetection {
                 leader,
                 fault_free_since: now,
                 acked_index,
-                remaining_index: left,
+                last_surviving_index: left,
             });
             self.schedule_after(RECOVERY_TIMEOUT_US, SimEvent::CheckLossDetected { broker });
             return Ok(());
         }
         let status = self.core(broker).map(|core| core.status());
-        violated(format!(
+        violation_error(format!(
             "broker {broker} has lost its entries after {left}, had acknowledged {acked_index} to its leader {}, \
              and is still running: {status:?}",
             leader.id
@@ -412,7 +419,7 @@ impl SimWorld {
 
 impl DiskCopy {
     /// Copies the files of a disk. `image` reads one file.
-    fn of(disk: &MemoryDisk, image: impl Fn(&MemoryDisk, &str) -> Option<Vec<u8>>) -> Self {
+    fn from_disk(disk: &MemoryDisk, image: impl Fn(&MemoryDisk, &str) -> Option<Vec<u8>>) -> Self {
         let files = files_of(disk, image);
         let another = MemoryDisk::new();
         replace_files(&files, &another);
@@ -425,16 +432,16 @@ impl DiskCopy {
         match kind {
             FileLossKind::Segment => {
                 let id = self.pick_segment(random)?;
-                after.files.remove(&segment(id));
+                after.files.remove(&segment_file_name(id));
                 after.model.segments.remove(&id);
-                after.model.torn_ends.remove(&id);
+                after.model.torn_segment_ends.remove(&id);
                 return Some(after);
             }
             FileLossKind::NewestSegments => {
                 let first = self.pick_segment(random)?;
                 for id in after.model.segments.split_off(&first).into_keys() {
-                    after.files.remove(&segment(id));
-                    after.model.torn_ends.remove(&id);
+                    after.files.remove(&segment_file_name(id));
+                    after.model.torn_segment_ends.remove(&id);
                 }
                 return Some(after);
             }
@@ -468,12 +475,12 @@ impl DiskCopy {
                 after.files.insert(IDENTITY_FILE.into(), older.files.get(IDENTITY_FILE)?.clone());
             }
             _ => {
-                let id = self.pick_common(older, random)?;
-                after.files.insert(segment(id), older.files.get(&segment(id))?.clone());
+                let id = self.pick_common_segment(older, random)?;
+                after.files.insert(segment_file_name(id), older.files.get(&segment_file_name(id))?.clone());
                 after.model.segments.insert(id, older.model.segments.get(&id)?.clone());
-                match older.model.torn_ends.get(&id) {
-                    Some(due) => after.model.torn_ends.insert(id, *due),
-                    None => after.model.torn_ends.remove(&id),
+                match older.model.torn_segment_ends.get(&id) {
+                    Some(due) => after.model.torn_segment_ends.insert(id, *due),
+                    None => after.model.torn_segment_ends.remove(&id),
                 };
             }
         }
@@ -482,18 +489,20 @@ impl DiskCopy {
 
     fn pick_segment(&self, random: &mut ChaCha8Rng) -> Option<u64> {
         let highest = *self.model.segments.keys().next_back()?;
-        let is_late = chance(random, RECENT_SEGMENT_PER_MILLE);
-        let steps_back =
-            within(random, (0, if is_late { RECENT_SEGMENTS.min(highest) - 1 } else { highest - 1 }));
+        let is_late = chance_per_mille(random, RECENT_SEGMENT_PER_MILLE);
+        let steps_back = random_in_range(
+            random,
+            (0, if is_late { RECENT_SEGMENTS.min(highest) - 1 } else { highest - 1 }),
+        );
         Some(highest - steps_back)
     }
 
     /// Picks a segment that also exists in the older copy.
-    fn pick_common(&self, older: &Self, random: &mut ChaCha8Rng) -> Option<u64> {
+    fn pick_common_segment(&self, older: &Self, random: &mut ChaCha8Rng) -> Option<u64> {
         let (now, then) = (&self.model.segments, &older.model.segments);
         let common: Vec<u64> = now.keys().copied().filter(|id| then.contains_key(id)).collect();
         let changed: Vec<u64> = common.iter().copied().filter(|id| now.get(id) != then.get(id)).collect();
-        let wants_change = chance(random, CHANGED_PER_MILLE);
+        let wants_change = chance_per_mille(random, CHANGED_PER_MILLE);
         let from = if wants_change && !changed.is_empty() { &changed } else { &common };
         (!from.is_empty()).then(|| *pick(random, from))
     }
@@ -508,7 +517,7 @@ fn files_of(disk: &MemoryDisk, image: impl Fn(&MemoryDisk, &str) -> Option<Vec<u
 /// Replaces all files of `disk` with `files`.
 fn replace_files(files: &Files, disk: &MemoryDisk) {
     const REASON: &str = "no disk fails in this profile";
-    let existing = files_of(disk, MemoryDisk::image);
+    let existing = files_of(disk, MemoryDisk::file_content);
     for name in existing.keys().filter(|name| !files.contains_key(*name)) {
         disk.remove(name).expect(REASON);
     }

@@ -13,7 +13,7 @@ pub(super) struct DeliveryChecker {
     /// The next offset that should arrive.
     next_offset: Offset,
     /// Nothing has arrived yet. The first batch may start before the requested offset.
-    is_first: bool,
+    is_first_delivery: bool,
     topic: Option<String>,
     /// The id of the topic, once the request or a batch has named it.
     topic_id: Option<TopicId>,
@@ -21,7 +21,7 @@ pub(super) struct DeliveryChecker {
 
 impl DeliveryChecker {
     pub(super) fn new(SubscribeRequest { from, filter, topic_id, .. }: &SubscribeRequest) -> Self {
-        Self { next_offset: *from, is_first: true, topic: filter.topic.clone(), topic_id: *topic_id }
+        Self { next_offset: *from, is_first_delivery: true, topic: filter.topic.clone(), topic_id: *topic_id }
     }
 
     /// Returns the topic that the subscription reads.
@@ -47,16 +47,16 @@ impl DeliveryChecker {
                     )));
                 }
             };
-            let after = offset.plus(batch.count().into());
+            let after = offset.plus(batch.record_count().into());
             let follows = offset == self.next_offset
-                || (self.is_first && offset < self.next_offset && self.next_offset < after);
+                || (self.is_first_delivery && offset < self.next_offset && self.next_offset < after);
             if !follows {
                 return Err(InvariantViolation(format!(
                     "offset {} was delivered, but {} was expected",
                     offset, self.next_offset
                 )));
             }
-            (self.next_offset, self.is_first) = (after, false);
+            (self.next_offset, self.is_first_delivery) = (after, false);
         }
         if delivery.next != self.next_offset {
             return Err(InvariantViolation(format!(
@@ -98,13 +98,13 @@ mod tests {
     fn delivery(offset: u64, batch: &Bytes) -> SubscriptionBatches {
         let stored =
             StoredBatch { position: Offset(offset).into(), first_unacked: Sequence(0), batch: batch.clone() };
-        let count = Batch::parse(batch.clone()).map_or(0, |batch| batch.count());
+        let count = Batch::parse(batch.clone()).map_or(0, |batch| batch.record_count());
         let next = Offset(offset + u64::from(count));
         SubscriptionBatches { next, end: next, names: Vec::new(), chunks: vec![stored.to_bytes()] }
     }
 
     /// Returns whether a checker that starts at `from` accepts these batches, each in its own delivery.
-    fn accepts(from: u64, batches: &[(u64, Bytes)]) -> bool {
+    fn checker_accepts(from: u64, batches: &[(u64, Bytes)]) -> bool {
         let mut checker =
             DeliveryChecker::new(&SubscribeRequest::filtered(Offset(from), RecordFilter::default()));
         batches.iter().all(|(offset, batch)| checker.check(&delivery(*offset, batch)).is_ok())
@@ -112,11 +112,11 @@ mod tests {
 
     #[test]
     fn detects_gaps_and_duplicates() {
-        assert!(accepts(0, &[(0, batch(3)), (3, batch(1))]));
-        assert!(accepts(2, &[(0, batch(3)), (3, batch(1))]), "the first batch may start earlier");
-        assert!(!accepts(0, &[(0, batch(3)), (4, batch(1))]), "a gap");
-        assert!(!accepts(0, &[(0, batch(3)), (2, batch(2))]), "a duplicate");
-        assert!(!accepts(3, &[(0, batch(3))]), "the whole batch is before the requested offset");
+        assert!(checker_accepts(0, &[(0, batch(3)), (3, batch(1))]));
+        assert!(checker_accepts(2, &[(0, batch(3)), (3, batch(1))]), "the first batch may start earlier");
+        assert!(!checker_accepts(0, &[(0, batch(3)), (4, batch(1))]), "a gap");
+        assert!(!checker_accepts(0, &[(0, batch(3)), (2, batch(2))]), "a duplicate");
+        assert!(!checker_accepts(3, &[(0, batch(3))]), "the whole batch is before the requested offset");
     }
 
     #[test]
@@ -137,6 +137,6 @@ mod tests {
     fn detects_checksum_mismatch() {
         let mut bytes = batch(3).to_vec();
         *bytes.last_mut().unwrap() ^= 1;
-        assert!(!accepts(0, &[(0, bytes.into())]));
+        assert!(!checker_accepts(0, &[(0, bytes.into())]));
     }
 }

@@ -10,7 +10,10 @@ use bytes::Bytes;
 use sequor_broker::core::time::MonotonicTime;
 use sequor_protocol::{RequestId, Response, ServerHello, frame::Frame};
 
-use super::{ClientEnd, Connection, MessageToBroker, MessageToClient, decode, flatten, unreadable};
+use super::{
+    ClientEnd, Connection, MessageToBroker, MessageToClient, decode_frame, frame_to_bytes,
+    unreadable_frame_violation,
+};
 use crate::{checks::invariants::InvariantViolation, world::SimWorld};
 
 /// Idle timeout of a real connection, in microseconds. The connection then closes, and its undelivered messages are
@@ -34,15 +37,15 @@ pub(super) struct HeldMessages {
 
 impl Connection {
     fn is_external(&self) -> bool {
-        matches!(self.end, ClientEnd::Program(_)) && !self.closed_by_client
+        matches!(self.client_end, ClientEnd::Program(_)) && !self.closed_by_client
     }
 }
 
 impl SimWorld {
     /// Sends a request of an external client.
     pub(crate) fn send_external_request(&mut self, connection: u64, frame: Frame) {
-        let bytes: Bytes = flatten(frame);
-        self.trace.update(&bytes);
+        let bytes: Bytes = frame_to_bytes(frame);
+        self.trace_hasher.update(&bytes);
         self.send_to_broker(connection, MessageToBroker::Frame(bytes));
     }
 
@@ -52,21 +55,23 @@ impl SimWorld {
         connection: u64,
         message: MessageToClient,
     ) -> Result<(), InvariantViolation> {
-        let Some(open) = self.connections.open.get_mut(&connection) else { return Ok(()) };
+        let Some(open) = self.connections.open_by_id.get_mut(&connection) else { return Ok(()) };
         if matches!(message, MessageToClient::Closed) {
-            self.connections.open.remove(&connection);
+            self.connections.open_by_id.remove(&connection);
             return Ok(());
         }
         if let Some(held) = self.connections.held_messages.get_mut(&open.broker) {
             held.messages.push((connection, message));
             return Ok(());
         }
-        let ClientEnd::Program(sink) = &mut open.end else { return Ok(()) };
+        let ClientEnd::Program(sink) = &mut open.client_end else { return Ok(()) };
         match message {
             MessageToClient::Hello(hello) => sink.on_hello(hello),
             MessageToClient::Frame(bytes) => {
-                self.trace.update(&bytes);
-                let (id, response) = decode(bytes)?.response().map_err(|error| unreadable(&error))?;
+                self.trace_hasher.update(&bytes);
+                let (id, response) = decode_frame(bytes)?
+                    .into_response()
+                    .map_err(|error| unreadable_frame_violation(&error))?;
                 sink.on_response(id, response);
             }
             MessageToClient::Closed => {}
@@ -80,8 +85,8 @@ impl SimWorld {
     }
 
     /// Closes a connection of an external client. The broker is notified after the network delay.
-    pub(crate) fn close_external(&mut self, connection: u64) {
-        let is_open = self.connections.open.get(&connection).is_some_and(Connection::is_external);
+    pub(crate) fn close_external_connection(&mut self, connection: u64) {
+        let is_open = self.connections.open_by_id.get(&connection).is_some_and(Connection::is_external);
         if is_open {
             self.close_connection(connection);
         }
@@ -89,15 +94,15 @@ impl SimWorld {
 
     /// Breaks all connections of external clients, which notice it immediately.
     pub(crate) fn break_external_connections(&mut self) {
-        let of_programs = self.connections.open.iter().filter(|(_, open)| open.is_external());
+        let of_programs = self.connections.open_by_id.iter().filter(|(_, open)| open.is_external());
         let broken: Vec<u64> = of_programs.map(|(id, _)| *id).collect();
         for connection in broken {
-            self.connections.open.remove(&connection);
+            self.connections.open_by_id.remove(&connection);
         }
     }
 
     /// Mutes a broker: holds back all of its messages to external clients.
-    pub(crate) fn mute(&mut self, broker: u64) {
+    pub(crate) fn mute_broker(&mut self, broker: u64) {
         let since = self.now;
         self.connections
             .held_messages
@@ -106,12 +111,12 @@ impl SimWorld {
     }
 
     /// Unmutes a broker. Sends its held messages, unless the connections have timed out.
-    pub(crate) fn unmute(&mut self, broker: u64) {
+    pub(crate) fn unmute_broker(&mut self, broker: u64) {
         let Some(HeldMessages { muted_at: since, messages }) = self.connections.held_messages.remove(&broker)
         else {
             return;
         };
-        if self.now.since(since) > IDLE_TIMEOUT_US {
+        if self.now.micros_since(since) > IDLE_TIMEOUT_US {
             return self.break_connections_of_broker(broker);
         }
         for (connection, message) in messages {
@@ -127,7 +132,7 @@ impl SimWorld {
     }
 
     /// Returns whether any broker is muted.
-    pub(crate) fn is_muted(&self) -> bool {
+    pub(crate) fn is_any_broker_muted(&self) -> bool {
         !self.connections.held_messages.is_empty()
     }
 }

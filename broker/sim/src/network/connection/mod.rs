@@ -27,10 +27,10 @@ use self::delivery_checker::DeliveryChecker;
 pub(crate) use self::external_clients::ResponseSink;
 use super::Endpoint;
 use crate::{
-    brokers::cluster::{charge_send, machine_index},
+    brokers::cluster::{charge_send_cost, machine_index},
     checks::{invariants::InvariantViolation, response_checker::ArrivalIndexes},
     faults::Fault,
-    random::{chance, within},
+    random::{chance_per_mille, random_in_range},
     world::{SimEvent, SimWorld},
 };
 
@@ -80,26 +80,26 @@ pub(crate) enum ClientEnd {
 
 #[derive(Debug)]
 struct Connection {
-    end: ClientEnd,
+    client_end: ClientEnd,
     broker: u64,
     /// The arrival time of the last message to the broker. The next message must not overtake it.
-    last_to_broker: MonotonicTime,
-    last_to_client: MonotonicTime,
+    last_arrival_at_broker: MonotonicTime,
+    last_arrival_at_client: MonotonicTime,
     /// Whether the client has dropped the connection.
     closed_by_client: bool,
     /// Whether the broker has closed the connection.
     closed_by_broker: bool,
     /// Whether a message to the broker was lost. If so, all later messages to it are dropped too.
-    lost_to_broker: bool,
-    lost_to_client: bool,
+    has_lost_message_to_broker: bool,
+    has_lost_message_to_client: bool,
     /// The subscriptions on the connection. A log subscription has a checker for its deliveries; a watch has `None`.
     subscriptions: BTreeMap<RequestId, Option<DeliveryChecker>>,
 }
 
 impl Connection {
     /// Returns the two ends of the connection, if both are simulated nodes.
-    fn link(&self) -> Option<(Endpoint, Endpoint)> {
-        match self.end {
+    fn endpoints(&self) -> Option<(Endpoint, Endpoint)> {
+        match self.client_end {
             ClientEnd::Client { number, .. } => {
                 Some((Endpoint::Client(number), Endpoint::Broker(self.broker)))
             }
@@ -117,7 +117,7 @@ impl Connection {
 /// All client connections of the simulation.
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
-    open: BTreeMap<u64, Connection>,
+    open_by_id: BTreeMap<u64, Connection>,
     last_id: u64,
     /// The messages that are held back for each muted broker.
     #[cfg(feature = "virtual")]
@@ -127,24 +127,28 @@ pub(crate) struct Connections {
 impl Connections {
     /// Returns the broker at the other end of a connection, or `None` if the broker has closed the connection.
     pub(crate) fn broker_of(&self, connection: u64) -> Option<u64> {
-        self.open.get(&connection).filter(|open| !open.closed_by_broker).map(|open| open.broker)
+        self.open_by_id.get(&connection).filter(|open| !open.closed_by_broker).map(|open| open.broker)
     }
 
     /// Returns the topic of a subscription, if it reads all records of one.
     fn topic_of(&self, subscription: RequestOrigin) -> Option<&str> {
-        self.open.get(&subscription.stream.0)?.subscriptions.get(&subscription.id)?.as_ref()?.topic()
+        self.open_by_id.get(&subscription.stream.0)?.subscriptions.get(&subscription.id)?.as_ref()?.topic()
     }
 
-    fn of_broker(&self, broker: u64) -> Vec<u64> {
-        self.open.iter().filter(|(_, connection)| connection.broker == broker).map(|(id, _)| *id).collect()
+    fn ids_for_broker(&self, broker: u64) -> Vec<u64> {
+        self.open_by_id
+            .iter()
+            .filter(|(_, connection)| connection.broker == broker)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
-    fn of_client(&self, client: usize) -> Vec<u64> {
+    fn ids_for_client(&self, client: usize) -> Vec<u64> {
         let is_theirs =
             |end: &ClientEnd| matches!(end, ClientEnd::Client { number, .. } if *number == client);
-        self.open
+        self.open_by_id
             .iter()
-            .filter(|(_, c)| is_theirs(&c.end) && !c.closed_by_client)
+            .filter(|(_, c)| is_theirs(&c.client_end) && !c.closed_by_client)
             .map(|(id, _)| *id)
             .collect()
     }
@@ -157,21 +161,21 @@ fn starts_subscription(response: &Response) -> bool {
 
 impl SimWorld {
     /// Opens a connection to a broker.
-    pub(crate) fn connect(&mut self, end: ClientEnd, broker: u64) -> u64 {
+    pub(crate) fn connect(&mut self, client_end: ClientEnd, broker: u64) -> u64 {
         self.connections.last_id += 1;
         let id = self.connections.last_id;
         let connection = Connection {
-            end,
+            client_end,
             broker,
-            last_to_broker: self.now,
-            last_to_client: self.now,
+            last_arrival_at_broker: self.now,
+            last_arrival_at_client: self.now,
             closed_by_client: false,
             closed_by_broker: false,
-            lost_to_broker: false,
-            lost_to_client: false,
+            has_lost_message_to_broker: false,
+            has_lost_message_to_client: false,
             subscriptions: BTreeMap::new(),
         };
-        self.connections.open.insert(id, connection);
+        self.connections.open_by_id.insert(id, connection);
         self.send_to_broker(id, MessageToBroker::Hello);
         id
     }
@@ -179,35 +183,35 @@ impl SimWorld {
     /// Sends a message to the broker of a connection. It arrives strictly after all earlier messages, because
     /// simultaneous events run in random order, but a stream must stay ordered.
     pub(crate) fn send_to_broker(&mut self, connection: u64, message: MessageToBroker) {
-        let delay = self.network.delay(&mut self.random);
-        let Some(open) = self.connections.open.get_mut(&connection) else { return };
-        if let Some((client, broker)) = open.link()
-            && (open.lost_to_broker || self.network.is_cut(client, broker))
+        let delay = self.network.random_delay_us(&mut self.random);
+        let Some(open) = self.connections.open_by_id.get_mut(&connection) else { return };
+        if let Some((client, broker)) = open.endpoints()
+            && (open.has_lost_message_to_broker || self.network.is_cut(client, broker))
         {
-            let is_first_loss = !mem::replace(&mut open.lost_to_broker, true);
+            let is_first_loss = !mem::replace(&mut open.has_lost_message_to_broker, true);
             if matches!(message, MessageToBroker::Closed) {
                 // The broker detects the dead connection by its own timeout.
-                let notice = within(&mut self.random, IDLE_TIMEOUT_US);
+                let notice = random_in_range(&mut self.random, IDLE_TIMEOUT_US);
                 return self.schedule_after(notice, SimEvent::ToBroker { connection, message });
             }
             return self.drop_message(connection, is_first_loss);
         }
-        open.last_to_broker = (open.last_to_broker + 1).max(self.now + delay);
-        let at = open.last_to_broker;
+        open.last_arrival_at_broker = (open.last_arrival_at_broker + 1).max(self.now + delay);
+        let at = open.last_arrival_at_broker;
         self.schedule_at(at, SimEvent::ToBroker { connection, message });
     }
 
     fn send_to_client(&mut self, connection: u64, message: MessageToClient) {
-        let delay = self.network.delay(&mut self.random);
-        let Some(open) = self.connections.open.get_mut(&connection) else { return };
-        if let Some((client, broker)) = open.link()
-            && (open.lost_to_client || self.network.is_cut(broker, client))
+        let delay = self.network.random_delay_us(&mut self.random);
+        let Some(open) = self.connections.open_by_id.get_mut(&connection) else { return };
+        if let Some((client, broker)) = open.endpoints()
+            && (open.has_lost_message_to_client || self.network.is_cut(broker, client))
         {
-            let is_first_loss = !mem::replace(&mut open.lost_to_client, true);
+            let is_first_loss = !mem::replace(&mut open.has_lost_message_to_client, true);
             return self.drop_message(connection, is_first_loss);
         }
-        open.last_to_client = (open.last_to_client + 1).max(self.now + delay);
-        let at = open.last_to_client;
+        open.last_arrival_at_client = (open.last_arrival_at_client + 1).max(self.now + delay);
+        let at = open.last_arrival_at_client;
         self.schedule_at(at, SimEvent::ToClient { connection, message });
     }
 
@@ -221,7 +225,7 @@ impl SimWorld {
 
     /// Closes a connection on the client side. The broker learns of it when the message arrives.
     pub(crate) fn close_connection(&mut self, connection: u64) {
-        if let Some(open) = self.connections.open.get_mut(&connection) {
+        if let Some(open) = self.connections.open_by_id.get_mut(&connection) {
             open.closed_by_client = true;
         }
         self.send_to_broker(connection, MessageToBroker::Closed);
@@ -229,24 +233,24 @@ impl SimWorld {
 
     /// Closes all connections of a client that can no longer close them itself.
     pub(crate) fn close_client_connections(&mut self, client: usize) {
-        for connection in self.connections.of_client(client) {
+        for connection in self.connections.ids_for_client(client) {
             self.close_connection(connection);
         }
     }
 
     /// Returns whether a client has an open connection.
     pub(crate) fn is_connected(&self, client: usize) -> bool {
-        !self.connections.of_client(client).is_empty()
+        !self.connections.ids_for_client(client).is_empty()
     }
 
     /// Breaks all connections of a client, which notices it at once.
-    pub(crate) fn reset_client(&mut self, client: usize) {
-        for connection in self.connections.of_client(client) {
+    pub(crate) fn reset_client_connections(&mut self, client: usize) {
+        for connection in self.connections.ids_for_client(client) {
             self.close_connection(connection);
-            let Some(open) = self.connections.open.get(&connection) else { continue };
-            match open.end {
+            let Some(open) = self.connections.open_by_id.get(&connection) else { continue };
+            match open.client_end {
                 ClientEnd::Client { generation, .. } => {
-                    self.client_disconnected(client, generation, open.broker);
+                    self.handle_client_disconnected(client, generation, open.broker);
                 }
                 #[cfg(feature = "virtual")]
                 ClientEnd::Program(_) => {}
@@ -258,10 +262,10 @@ impl SimWorld {
     /// Breaks the connections of all clients several times, so that all clients reconnect at the same time.
     pub(crate) fn inject_retry_storm(&mut self, times: u64) {
         for client in 0..self.clients.len() {
-            self.reset_client(client);
+            self.reset_client_connections(client);
         }
         if times > 1 {
-            let next = within(&mut self.random, RETRY_STORM_INTERVAL_US);
+            let next = random_in_range(&mut self.random, RETRY_STORM_INTERVAL_US);
             self.schedule_after(next, SimEvent::Fault(Fault::RetryStorm { times: times - 1 }));
         }
     }
@@ -270,10 +274,10 @@ impl SimWorld {
     pub(crate) fn break_connections_of_broker(&mut self, broker: u64) {
         #[cfg(feature = "virtual")]
         self.drop_held_messages(broker);
-        for connection in self.connections.of_broker(broker) {
-            let Some(open) = self.connections.open.get_mut(&connection) else { continue };
+        for connection in self.connections.ids_for_broker(broker) {
+            let Some(open) = self.connections.open_by_id.get_mut(&connection) else { continue };
             if open.closed_by_client {
-                self.connections.open.remove(&connection);
+                self.connections.open_by_id.remove(&connection);
                 continue;
             }
             open.close_by_broker();
@@ -282,7 +286,7 @@ impl SimWorld {
     }
 
     fn schedule_idle_timeout(&mut self, connection: u64) {
-        let notice = self.now + within(&mut self.random, IDLE_TIMEOUT_US);
+        let notice = self.now + random_in_range(&mut self.random, IDLE_TIMEOUT_US);
         self.schedule_at(notice, SimEvent::ToClient { connection, message: MessageToClient::Closed });
     }
 
@@ -291,27 +295,31 @@ impl SimWorld {
         connection: u64,
         message: MessageToBroker,
     ) -> Result<(), InvariantViolation> {
-        let Some(open) = self.connections.open.get(&connection) else { return Ok(()) };
+        let Some(open) = self.connections.open_by_id.get(&connection) else { return Ok(()) };
         let (broker, hung_up) = (open.broker, open.closed_by_broker);
         match message {
             MessageToBroker::Closed => {
-                self.connections.open.remove(&connection);
+                self.connections.open_by_id.remove(&connection);
                 self.handle_client_left(broker, connection);
             }
             // A running broker immediately resets a connection that it does not know.
-            _ if hung_up && self.is_awake(broker) => self.send_to_client(connection, MessageToClient::Closed),
+            _ if hung_up && self.is_broker_awake(broker) => {
+                self.send_to_client(connection, MessageToClient::Closed);
+            }
             _ if hung_up => {}
             _ if self.core(broker).is_none() => self.schedule_idle_timeout(connection),
             MessageToBroker::Hello => {
-                let hello = self.core(broker).map(|core| Box::new(core.hello()));
+                let hello = self.core(broker).map(|core| Box::new(core.server_hello()));
                 hello
                     .into_iter()
                     .for_each(|hello| self.send_to_client(connection, MessageToClient::Hello(hello)));
             }
-            MessageToBroker::Frame(bytes) => self.receive_request(connection, broker, decode(bytes)?)?,
+            MessageToBroker::Frame(bytes) => {
+                self.receive_request(connection, broker, decode_frame(bytes)?)?;
+            }
             MessageToBroker::Garbage(bytes) => self.receive_garbage(connection, broker, bytes)?,
             MessageToBroker::Unsubscribe(id) => {
-                self.connections.open.get_mut(&connection).map(|open| open.subscriptions.remove(&id));
+                self.connections.open_by_id.get_mut(&connection).map(|open| open.subscriptions.remove(&id));
                 if let Some(core) = self.core(broker) {
                     core.handle_unsubscribed(StreamId(connection), id);
                 }
@@ -326,7 +334,8 @@ impl SimWorld {
         broker: u64,
         frame: RawFrame,
     ) -> Result<(), InvariantViolation> {
-        let (id, context, request) = frame.request().map_err(|(_, rejection)| unreadable(&rejection))?;
+        let (id, context, request) =
+            frame.into_request().map_err(|(_, rejection)| unreadable_frame_violation(&rejection))?;
         let reader = match &request {
             Request::Subscribe(subscribe) => {
                 Some(subscribe.filter.matches_all().then(|| DeliveryChecker::new(subscribe)))
@@ -334,7 +343,7 @@ impl SimWorld {
             Request::Watch(_) => Some(None),
             _ => None,
         };
-        if let (Some(reader), Some(open)) = (reader, self.connections.open.get_mut(&connection)) {
+        if let (Some(reader), Some(open)) = (reader, self.connections.open_by_id.get_mut(&connection)) {
             open.subscriptions.insert(id, reader);
         }
         let now = self.local_time(broker);
@@ -366,7 +375,7 @@ impl SimWorld {
             .map(BrokerCore::commit_index)
             .max();
         let applied = self.core(broker).map(|core| core.applied_index());
-        if let Some(&ClientEnd::Client { number, .. }) = self.end_of(caller.stream.0)
+        if let Some(&ClientEnd::Client { number, .. }) = self.client_end_of(caller.stream.0)
             && let Some(checker) = &mut self.flow_control_checker
             && request.is_write()
             && !self.clients[number].imports_bulk_data()
@@ -374,7 +383,7 @@ impl SimWorld {
             checker.on_small_write(caller, self.now);
         }
         if let (Some(ClientEnd::Client { .. }), Some(applied), Some(committed)) =
-            (self.end_of(caller.stream.0), applied, committed)
+            (self.client_end_of(caller.stream.0), applied, committed)
         {
             self.session_expiry.on_request(caller, request, self.now);
             self.response_checker.record_request(
@@ -397,13 +406,13 @@ impl SimWorld {
         let mut decoder = FrameDecoder::new();
         decoder.push(bytes);
         if let Ok(Some(frame)) = decoder.next()
-            && frame.clone().request().is_ok()
+            && frame.clone().into_request().is_ok()
         {
             self.coverage.record("garbage decoded as a request");
             return self.receive_request(connection, broker, frame);
         }
         self.coverage.record("broker closed the connection on garbage");
-        if let Some(open) = self.connections.open.get_mut(&connection) {
+        if let Some(open) = self.connections.open_by_id.get_mut(&connection) {
             open.close_by_broker();
         }
         self.handle_client_left(broker, connection);
@@ -419,8 +428,8 @@ impl SimWorld {
 
     /// Makes a client send invalid bytes to a broker.
     pub(crate) fn send_garbage(&mut self, client: usize) {
-        let Some(&connection) = self.connections.of_client(client).first() else { return };
-        let bytes = garbage(&mut self.random);
+        let Some(&connection) = self.connections.ids_for_client(client).first() else { return };
+        let bytes = random_garbage(&mut self.random);
         self.send_to_broker(connection, MessageToBroker::Garbage(bytes));
     }
 
@@ -438,7 +447,7 @@ impl SimWorld {
         }
         let (connection, id) = (reply.caller.stream.0, reply.caller.id);
         let mine = |open: &&mut Connection| open.broker == broker && !open.closed_by_broker;
-        let Some(open) = self.connections.open.get_mut(&connection).filter(mine) else {
+        let Some(open) = self.connections.open_by_id.get_mut(&connection).filter(mine) else {
             return self.handle_client_left(broker, connection);
         };
         let has_unsubscribed = starts_subscription(&reply.response) && !open.subscriptions.contains_key(&id);
@@ -453,7 +462,7 @@ impl SimWorld {
 
     /// Sends an unsolicited event to all clients of a broker.
     pub(crate) fn broadcast(&mut self, broker: u64, event: &Response) {
-        for connection in self.connections.of_broker(broker) {
+        for connection in self.connections.ids_for_broker(broker) {
             if self.connections.broker_of(connection).is_some() {
                 self.send_response(connection, RequestId::NONE, event);
             }
@@ -462,19 +471,19 @@ impl SimWorld {
 
     fn send_response(&mut self, connection: u64, id: RequestId, response: &Response) {
         let frame = frame::encode_response(id, response).expect("a broker's responses are within the limits");
-        let bytes = flatten(frame);
-        charge_send(&bytes);
+        let bytes = frame_to_bytes(frame);
+        charge_send_cost(&bytes);
         self.send_to_client(connection, MessageToClient::Frame(bytes));
     }
 
     /// Sends the next deliveries to the readers.
-    pub(crate) fn deliver(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+    pub(crate) fn send_deliveries(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         while let Some(delivery) = self.core(broker).and_then(|core| core.poll_delivery(DELIVERY_BYTES)) {
             if let (Response::Delivery(records), Some(core)) =
                 (&delivery.response, &self.machines[machine_index(broker)].core)
             {
                 let topic = self.connections.topic_of(delivery.caller);
-                delivery_checker::check_committed(records, core.state().offsets(topic).end)?;
+                delivery_checker::check_committed(records, core.state().readable_offsets(topic).end)?;
                 if let Some(name) = topic {
                     self.recorder.topics.check_delivery(core, name, records, &mut self.coverage)?;
                 }
@@ -505,20 +514,22 @@ impl SimWorld {
         connection: u64,
         message: MessageToClient,
     ) -> Result<(), InvariantViolation> {
-        let Some(open) = self.connections.open.get_mut(&connection) else { return Ok(()) };
+        let Some(open) = self.connections.open_by_id.get_mut(&connection) else { return Ok(()) };
         if open.closed_by_client {
             return Ok(());
         }
         let broker = open.broker;
-        let (client, generation) = match open.end {
+        let (client, generation) = match open.client_end {
             ClientEnd::Client { number, generation } => (number, generation),
             #[cfg(feature = "virtual")]
             ClientEnd::Program(_) => return self.deliver_to_external(connection, message),
         };
         match message {
-            MessageToClient::Hello(hello) => self.client_connected(client, generation, &hello),
+            MessageToClient::Hello(hello) => self.handle_client_connected(client, generation, &hello),
             MessageToClient::Frame(bytes) => {
-                let (id, response) = decode(bytes)?.response().map_err(|error| unreadable(&error))?;
+                let (id, response) = decode_frame(bytes)?
+                    .into_response()
+                    .map_err(|error| unreadable_frame_violation(&error))?;
                 if let (Response::Delivery(delivery), Some(Some(reader))) =
                     (&response, open.subscriptions.get_mut(&id))
                 {
@@ -528,32 +539,34 @@ impl SimWorld {
                 if is_chunk || starts_subscription(&response) {
                     self.acknowledge_delivery(connection, id);
                 }
-                self.client_received_response(client, generation, broker, id, response);
+                self.handle_client_response(client, generation, broker, id, response);
             }
             MessageToClient::Closed => {
-                self.connections.open.remove(&connection);
-                self.client_disconnected(client, generation, broker);
+                self.connections.open_by_id.remove(&connection);
+                self.handle_client_disconnected(client, generation, broker);
             }
         }
-        self.wake(client)
+        self.wake_client(client)
     }
 
     /// Returns the client side of a connection, or `None` if the connection has ended.
-    pub(crate) fn end_of(&self, connection: u64) -> Option<&ClientEnd> {
-        self.connections.open.get(&connection).map(|open| &open.end)
+    pub(crate) fn client_end_of(&self, connection: u64) -> Option<&ClientEnd> {
+        self.connections.open_by_id.get(&connection).map(|open| &open.client_end)
     }
 }
 
 /// Returns either random bytes, or a well-formed request with one bit flipped in its batch.
-fn garbage(random: &mut ChaCha8Rng) -> Bytes {
-    let noise: Vec<u8> = (0..within(random, (1, 300))).map(|_| random.next_u64().to_le_bytes()[0]).collect();
-    if chance(random, 500) {
+fn random_garbage(random: &mut ChaCha8Rng) -> Bytes {
+    let noise: Vec<u8> =
+        (0..random_in_range(random, (1, 300))).map(|_| random.next_u64().to_le_bytes()[0]).collect();
+    if chance_per_mille(random, 500) {
         return noise.into();
     }
     let mut builder = BatchBuilder::new();
     builder.push_value(None, &noise, 0).expect("it is small");
-    let (producer, epoch) = (ProducerId(within(random, (0, 4))), Epoch(within(random, (0, 3))));
-    let sealed = builder.seal(producer, epoch, Sequence(within(random, (0, 1000))));
+    let (producer, epoch) =
+        (ProducerId(random_in_range(random, (0, 4))), Epoch(random_in_range(random, (0, 3))));
+    let sealed = builder.seal(producer, epoch, Sequence(random_in_range(random, (0, 1000))));
     let mut batch = sealed.to_vec();
     let at = usize::try_from(random.next_u64() % batch.len() as u64).expect("an index fits a usize");
     batch[at] ^= 1 << (random.next_u64() % 8);
@@ -562,18 +575,18 @@ fn garbage(random: &mut ChaCha8Rng) -> Bytes {
     encode(RequestId(u64::MAX), &context, &Request::Append(append))
 }
 
-fn flatten(frame: Frame) -> Bytes {
+fn frame_to_bytes(frame: Frame) -> Bytes {
     frame.into_chunks().collect::<Vec<_>>().concat().into()
 }
 
 /// Encodes a request as the bytes of its frame.
 pub(crate) fn encode(id: RequestId, context: &sequor_protocol::RequestMetadata, request: &Request) -> Bytes {
-    flatten(
+    frame_to_bytes(
         frame::encode_request(id, context, request).expect("the library's requests are within the limits"),
     )
 }
 
-fn decode(bytes: Bytes) -> Result<RawFrame, InvariantViolation> {
+fn decode_frame(bytes: Bytes) -> Result<RawFrame, InvariantViolation> {
     let mut decoder = FrameDecoder::new();
     decoder.push(bytes);
     let frame =
@@ -581,6 +594,6 @@ fn decode(bytes: Bytes) -> Result<RawFrame, InvariantViolation> {
     frame.ok_or_else(|| InvariantViolation("a frame is incomplete".into()))
 }
 
-fn unreadable(reason: &dyn std::fmt::Display) -> InvariantViolation {
+fn unreadable_frame_violation(reason: &dyn std::fmt::Display) -> InvariantViolation {
     InvariantViolation(format!("a frame has invalid contents: {reason}"))
 }

@@ -57,7 +57,7 @@ impl RaftNode {
         let (peer, index) = (message.from, message.index);
         let is_current = self.is_leader() && message.term == self.term();
         match (message.get_msg_type(), message.reject) {
-            (MessageType::MsgHeartbeatResponse, _) if is_current && self.must_wait_for(peer) => {
+            (MessageType::MsgHeartbeatResponse, _) if is_current && self.must_wait_for_peer(peer) => {
                 self.step_without_appending(message);
                 self.send_empty_append(peer);
             }
@@ -79,7 +79,7 @@ impl RaftNode {
     }
 
     /// Returns whether a follower must respond to the appends in flight before it gets more entries.
-    fn must_wait_for(&self, peer: u64) -> bool {
+    fn must_wait_for_peer(&self, peer: u64) -> bool {
         self.raw.raft.prs().get(peer).is_some_and(|progress| match progress.state {
             ProgressState::Probe => {
                 inject_bug!(NarrowProbeRepeated, return false);

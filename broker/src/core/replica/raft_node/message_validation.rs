@@ -9,7 +9,7 @@ use crate::core::HaltReason;
 
 impl RaftNode {
     /// Returns whether this message may be passed to Raft. The caller drops it otherwise.
-    pub(super) fn is_valid(&self, from: u64, message: &Message) -> Result<bool, HaltReason> {
+    pub(super) fn is_valid_message(&self, from: u64, message: &Message) -> Result<bool, HaltReason> {
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
         let addressed = message.from == from && message.to == raft.id;
@@ -19,7 +19,7 @@ impl RaftNode {
             (message.term == 0) == is_read_index && message.term <= raft.term.saturating_add(TERM_JUMP_MAX);
         let is_valid = match message.get_msg_type() {
             MessageType::MsgAppend => {
-                if let Some(index) = self.contradicts_commit(message) {
+                if let Some(index) = self.first_committed_conflict(message) {
                     return Err(HaltReason::CommittedEntryDiffers { index });
                 }
                 entries_are_consistent(message)
@@ -51,7 +51,7 @@ impl RaftNode {
             | MessageType::MsgSnapStatus
             | MessageType::MsgCheckQuorum
             | MessageType::MsgTransferLeader => false,
-            MessageType::MsgReadIndex => self.can_evaluate() && has_read_index_context(message),
+            MessageType::MsgReadIndex => self.can_evaluate_requests() && has_read_index_context(message),
             MessageType::MsgReadIndexResp => {
                 raft.leader_id == from && message.term == raft.term && has_read_index_context(message)
             }
@@ -95,7 +95,7 @@ impl RaftNode {
 
     /// Returns the index of the first entry in an append that conflicts with a committed entry. Trimmed entries, which
     /// a delayed append may contain, cannot be compared and are skipped.
-    fn contradicts_commit(&self, message: &Message) -> Option<Index> {
+    fn first_committed_conflict(&self, message: &Message) -> Option<Index> {
         let (raft, first) = (&self.raw.raft, self.log().first_index());
         let current = message.term >= raft.term;
         let committed =

@@ -4,7 +4,7 @@
 //!
 //! * *Ordered persistence.* Raft yields its work as numbered `Ready` values. The node stages the entries of each
 //!   `Ready` in the log immediately. Messages that acknowledge those entries are sent only when everything staged up to
-//!   that point is durable, and only then is the `Ready` reported as persisted ([`RaftNode::on_persisted`]). A `Ready`
+//!   that point is durable, and only then is the `Ready` reported as persisted ([`RaftNode::on_log_persisted`]). A `Ready`
 //!   that stores nothing still waits for the earlier ones.
 //! * *Early messages.* Messages that imply nothing about durability are sent without waiting: the leader's messages, a
 //!   follower's ReadIndex requests, and heartbeat responses. A broker with a stalled disk therefore does not look dead.
@@ -74,7 +74,7 @@ pub(super) struct RaftNode {
     raw: RawNode<LogStorage>,
     timing: RaftTiming,
     /// Number of ticks so far.
-    ticks: u64,
+    tick_count: u64,
     random: ChaCha8Rng,
     timeout_term_and_role: (Term, StateRole),
     election_timeout_ticks: usize,
@@ -101,7 +101,7 @@ pub(in crate::core) struct RaftOutput {
     /// Messages that can be sent immediately.
     pub messages: Vec<Message>,
     /// Newly committed entries, in order, each exactly once.
-    pub committed: Vec<RaftEntry>,
+    pub committed_entries: Vec<RaftEntry>,
     /// Completed ReadIndex rounds: the number of each, and the commit index at its start.
     pub read_states: Vec<(u64, Index)>,
 }
@@ -142,7 +142,7 @@ impl RaftNode {
             staged_hard_state: raw.raft.hard_state(),
             raw,
             timing,
-            ticks: 0,
+            tick_count: 0,
             random,
             timeout_term_and_role: (Term::MAX, StateRole::Follower),
             election_timeout_ticks: 0,
@@ -150,7 +150,7 @@ impl RaftNode {
             in_flight: InFlightAppends::default(),
             boot_id,
         };
-        node.apply_seeded_timeout();
+        node.apply_seeded_election_timeout();
         node
     }
 
@@ -190,7 +190,7 @@ impl RaftNode {
 
     /// Returns whether this broker is the leader and has applied an entry of its own term. From then on it knows every
     /// committed entry.
-    pub(super) fn can_evaluate(&self) -> bool {
+    pub(super) fn can_evaluate_requests(&self) -> bool {
         inject_bug!(AdmissionBeforeNoop, return self.is_leader());
         self.is_leader() && self.raw.raft.apply_to_current_term()
     }
@@ -215,14 +215,14 @@ impl RaftNode {
     /// # Errors
     ///
     /// Returns a [`ReadError`] if the log cannot be read, or if the data is not in memory and `wait` forbids blocking.
-    pub(super) fn read_range(
+    pub(super) fn read_entry_bytes(
         &self,
         index: Index,
         part: Range<usize>,
         wait: ReadBlockingPolicy,
     ) -> Result<Bytes, ReadError> {
         if index <= self.log().last_index() {
-            return self.log().read_range(index, part, wait);
+            return self.log().read_data_range(index, part, wait);
         }
         let context = GetEntriesContext::empty(false);
         let proposed = self.raw.raft.raft_log.slice(index, index + 1, None, context).ok();
@@ -238,32 +238,32 @@ impl RaftNode {
 
     /// Returns whether so much data waits for the disk that this broker drops all messages. It then soon looks dead
     /// to its peers.
-    pub(super) fn is_backlog_full(&self) -> bool {
-        self.unpersisted.len() >= UNPERSISTED_READIES_MAX || self.log().tail_bytes() >= UNSYNCED_BYTES_MAX
+    pub(super) fn is_write_backlog_full(&self) -> bool {
+        self.unpersisted.len() >= UNPERSISTED_READIES_MAX || self.log().unsynced_bytes() >= UNSYNCED_BYTES_MAX
     }
 
     /// Advances by one tick. Only every `multiplier`-th tick reaches Raft (`election_timeout.rs`), because the crate
     /// accepts no election timeout above twice the configured one. A leader's heartbeat interval is unaffected.
     pub(super) fn tick(&mut self, multiplier: u64) {
         self.adjust_in_flight_limits();
-        self.ticks += 1;
-        if self.ticks.is_multiple_of(multiplier) {
+        self.tick_count += 1;
+        if self.tick_count.is_multiple_of(multiplier) {
             self.raw.tick();
-            self.apply_seeded_timeout();
+            self.apply_seeded_election_timeout();
         }
-        if multiplier > 1 && self.ticks.is_multiple_of(self.timing.heartbeat_ticks.into()) {
+        if multiplier > 1 && self.tick_count.is_multiple_of(self.timing.heartbeat_ticks.into()) {
             self.raw.ping();
         }
     }
 
     /// Returns the number of ticks so far.
-    pub(super) fn ticks(&self) -> u64 {
-        self.ticks
+    pub(super) fn tick_count(&self) -> u64 {
+        self.tick_count
     }
 
     /// Records that a peer is alive. A leader counts it towards its quorum check, and a follower of that peer restarts
     /// its election timer.
-    pub(super) fn record_alive(&mut self, peer: u64) {
+    pub(super) fn record_peer_alive(&mut self, peer: u64) {
         if self.leader() == Some(peer) {
             self.raw.raft.election_elapsed = 0;
         } else if self.is_leader()
@@ -275,14 +275,14 @@ impl RaftNode {
 
     /// Returns the number of ticks (at least 1) until Raft's next timer fires, if no message arrives. A follower wakes
     /// up after at most two heartbeat intervals, to check whether its leader is late.
-    pub(super) fn ticks_until_due(&self, multiplier: u64) -> u64 {
+    pub(super) fn ticks_until_next_timer(&self, multiplier: u64) -> u64 {
         let heartbeat = u64::from(self.timing.heartbeat_ticks);
         let left = match (self.is_leader(), multiplier) {
             (true, 1) => heartbeat.saturating_sub(self.raw.raft.heartbeat_elapsed() as u64),
-            (true, _) => heartbeat - self.ticks % heartbeat,
+            (true, _) => heartbeat - self.tick_count % heartbeat,
             (false, _) => {
                 let left = self.election_timeout_ticks.saturating_sub(self.raw.raft.election_elapsed) as u64;
-                (left * multiplier).saturating_sub(self.ticks % multiplier).min(2 * heartbeat)
+                (left * multiplier).saturating_sub(self.tick_count % multiplier).min(2 * heartbeat)
             }
         };
         left.max(1)
@@ -303,21 +303,21 @@ impl RaftNode {
     ///
     /// Returns a [`HaltReason`] if the message shows that a disk has lost entries or returned wrong ones.
     pub(super) fn step(&mut self, from: u64, mut message: Message) -> Result<bool, HaltReason> {
-        if !self.is_valid(from, &message)? {
+        if !self.is_valid_message(from, &message)? {
             return Ok(false);
         }
         self.clamp_reject_hint(&mut message);
-        if self.is_preferred_rival(&message) {
+        if self.should_yield_to_candidate(&message) {
             self.raw.raft.become_follower(self.term(), raft::INVALID_ID);
         }
         self.step_with_flow_control(message);
-        self.apply_seeded_timeout();
+        self.apply_seeded_election_timeout();
         Ok(true)
     }
 
     /// Returns whether a message is the pre-vote request of a broker to which this pre-candidate yields: its log is
     /// more up to date or, if the logs are equal, its ID is higher.
-    fn is_preferred_rival(&self, message: &Message) -> bool {
+    fn should_yield_to_candidate(&self, message: &Message) -> bool {
         let raft = &self.raw.raft;
         raft.state == StateRole::PreCandidate
             && message.get_msg_type() == MessageType::MsgRequestPreVote
@@ -359,7 +359,7 @@ impl RaftNode {
 
     /// Returns whether a peer is responding to this leader, but lacks entries that are committed and durable here.
     pub(super) fn is_catching_up(&self, peer: u64) -> bool {
-        let (raft, stored) = (&self.raw.raft, self.commit_index().min(self.log().durable()));
+        let (raft, stored) = (&self.raw.raft, self.commit_index().min(self.log().durable_index()));
         let progress = raft.prs().get(peer).filter(|_| self.is_leader() && peer != raft.id);
         progress.is_some_and(|progress| progress.recent_active && progress.matched < stored)
     }
@@ -404,7 +404,7 @@ impl RaftNode {
     /// Applies a configuration change from an applied entry. Returns the new configuration.
     pub(super) fn apply_conf_change(&mut self, change: &ConfChangeV2) -> raft::Result<ConfState> {
         let conf = self.raw.apply_conf_change(change);
-        self.apply_seeded_timeout();
+        self.apply_seeded_election_timeout();
         conf
     }
 
@@ -420,7 +420,7 @@ impl RaftNode {
     /// leader, and the request or the response can be lost.
     pub(super) fn start_read_index(&mut self, number: u64) {
         debug_assert!(
-            !self.is_leader() || self.can_evaluate(),
+            !self.is_leader() || self.can_evaluate_requests(),
             "raft drops a read before the first commit of a term"
         );
         self.raw.read_index([self.read_context_prefix(), number.to_le_bytes().to_vec()].concat());
@@ -444,7 +444,7 @@ impl RaftNode {
     }
 
     /// Returns the number of a ReadIndex round, if this run of the process started it.
-    fn own_round_number(&self, context: &[u8]) -> Option<u64> {
+    fn parse_read_index_round(&self, context: &[u8]) -> Option<u64> {
         let number = context.strip_prefix(&self.read_context_prefix()[..])?;
         number.try_into().ok().map(u64::from_le_bytes)
     }
@@ -454,7 +454,11 @@ impl RaftNode {
     ///
     /// Prefers followers for which `is_healthy` holds, then recently active ones, then the one with the longest log.
     /// (Raft periodically resets its record of recent activity.)
-    pub(super) fn transfer_leadership_above(&mut self, threshold: Index, is_healthy: impl Fn(u64) -> bool) {
+    pub(super) fn transfer_leadership_above_index(
+        &mut self,
+        threshold: Index,
+        is_healthy: impl Fn(u64) -> bool,
+    ) {
         let raft = &self.raw.raft;
         if !self.is_leader() || raft.lead_transferee.is_some() {
             return;
@@ -488,7 +492,7 @@ impl RaftNode {
         if self.is_leader() && voters > 1 {
             let term = self.term();
             self.raw.raft.become_follower(term, raft::INVALID_ID);
-            self.apply_seeded_timeout();
+            self.apply_seeded_election_timeout();
         }
     }
 
@@ -506,11 +510,11 @@ impl RaftNode {
     }
 
     /// Lets Raft send or apply the entries that were read from disk for it.
-    pub(super) fn handle_fetched(
+    pub(super) fn handle_fetched_entries(
         &mut self,
         EntryFetchRequest { first_index: from, context }: EntryFetchRequest,
     ) {
-        self.storage_mut().set_fetched(from);
+        self.storage_mut().mark_fetched(from);
         self.raw.on_entries_fetched(context);
     }
 
@@ -520,12 +524,12 @@ impl RaftNode {
     }
 
     /// Reports the applied index to Raft.
-    pub(super) fn set_applied(&mut self, index: Index) {
+    pub(super) fn set_applied_index(&mut self, index: Index) {
         self.raw.advance_apply_to(index);
     }
 
     /// Returns whether Raft has pending output (a `Ready`) for the core.
-    pub(super) fn has_work(&self) -> bool {
+    pub(super) fn has_output(&self) -> bool {
         let raft = &self.raw.raft;
         if !raft.store().is_fetching(self.applied_index() + 1) {
             return self.raw.has_ready();
@@ -543,11 +547,11 @@ impl RaftNode {
     /// # Errors
     ///
     /// Returns a [`ReadError`] if the log cannot be read. The broker must halt.
-    pub(super) fn next_work(&mut self) -> Result<Option<RaftOutput>, ReadError> {
+    pub(super) fn next_output(&mut self) -> Result<Option<RaftOutput>, ReadError> {
         if let Some(error) = self.storage_mut().take_failure() {
             return Err(error);
         }
-        if !self.has_work() {
+        if !self.has_output() {
             return Ok(None);
         }
         let mut ready = self.raw.ready();
@@ -555,13 +559,17 @@ impl RaftNode {
         messages.extend(after_persist.extract_if(.., |message| can_send_before_persist(message)));
         self.in_flight.record(&messages);
         let reads = ready.take_read_states().into_iter();
-        let reads = reads.filter_map(|read| Some((self.own_round_number(&read.request_ctx)?, read.index)));
-        let work =
-            RaftOutput { messages, committed: ready.take_committed_entries(), read_states: reads.collect() };
+        let reads =
+            reads.filter_map(|read| Some((self.parse_read_index_round(&read.request_ctx)?, read.index)));
+        let work = RaftOutput {
+            messages,
+            committed_entries: ready.take_committed_entries(),
+            read_states: reads.collect(),
+        };
         if let Some(error) = self.storage_mut().take_failure() {
             return Err(error);
         }
-        self.stage(&ready)?;
+        self.stage_ready(&ready)?;
         let number = ready.number();
         self.unpersisted.push_back(UnpersistedReady {
             number,
@@ -574,7 +582,7 @@ impl RaftNode {
         Ok(Some(work))
     }
 
-    fn stage(&mut self, ready: &raft::Ready) -> Result<(), ReadError> {
+    fn stage_ready(&mut self, ready: &raft::Ready) -> Result<(), ReadError> {
         let log = &mut self.raw.raft.mut_store().log;
         if !ready.entries().is_empty() {
             log.append(ready.entries().iter().map(from_raft).collect())?;
@@ -584,14 +592,14 @@ impl RaftNode {
             if vote != log.vote() {
                 log.set_vote(vote);
             }
-            log.set_commit(hard_state.commit);
+            log.set_commit_index(hard_state.commit);
             self.staged_hard_state.clone_from(hard_state);
         }
         Ok(())
     }
 
     /// Notifies Raft of what has become durable, and returns the messages that waited for it.
-    pub(super) fn on_persisted(&mut self) -> Vec<Message> {
+    pub(super) fn on_log_persisted(&mut self) -> Vec<Message> {
         let durable = self.log().durable_generation();
         inject_bug!(AckBeforeSync if !self.is_leader(), let durable = self.log().generation());
         let mut messages = Vec::new();
@@ -605,7 +613,7 @@ impl RaftNode {
 
     /// Replaces Raft's election timeout, which is randomized by the operating system, with one derived from the core's
     /// seed.
-    fn apply_seeded_timeout(&mut self) {
+    fn apply_seeded_election_timeout(&mut self) {
         let raft = &mut self.raw.raft;
         let now = (raft.term, raft.state);
         if now != self.timeout_term_and_role {

@@ -17,7 +17,7 @@ const ENTRIES_ABOVE_SCAN_LIMIT: Index = ELECTION_SCAN_BYTES_MAX / ENTRY_BYTES as
 fn follower_with_unapplied_entries(count: Index) -> RaftNode {
     let identity =
         BrokerIdentity { cluster: [1; 16], timeline: [1; 16], broker: 1, incarnation: Some([1; 16]) };
-    let settings = LogSettings { segment_bytes: 8 << 20, spares: 1, ..LogSettings::default() };
+    let settings = LogSettings { segment_bytes: 8 << 20, spare_segments: 1, ..LogSettings::default() };
     let mut log = sequor_wal::open(Arc::new(MemoryDisk::new()), &identity, settings).unwrap().log;
 
     let data = Bytes::from(vec![0; ENTRY_BYTES]);
@@ -47,7 +47,7 @@ fn election_waits_until_the_unapplied_entries_fit_the_scan_limit() {
     pass_election_timeout(&mut node);
     assert_eq!(node.role(), RaftRole::Follower);
 
-    node.set_applied(1);
+    node.set_applied_index(1);
     pass_election_timeout(&mut node);
     assert_eq!(node.role(), RaftRole::Candidate);
 }
@@ -59,7 +59,7 @@ fn leadership_transfer_is_ignored_above_the_scan_limit() {
     node.step(PEER, peer_message(MessageType::MsgTimeoutNow, 1)).unwrap();
     assert_eq!(node.role(), RaftRole::Follower);
 
-    node.set_applied(1);
+    node.set_applied_index(1);
     node.step(PEER, peer_message(MessageType::MsgTimeoutNow, 1)).unwrap();
     assert_eq!(node.role(), RaftRole::Candidate);
 }
@@ -75,6 +75,6 @@ fn rejection_of_an_acknowledged_entry_does_not_reach_raft() {
     node.step(PEER, response(3, false)).unwrap();
     assert_eq!(node.match_index(PEER), 3);
 
-    assert!(!node.is_valid(PEER, &response(3, true)).unwrap());
-    assert!(node.is_valid(PEER, &response(4, true)).unwrap());
+    assert!(!node.is_valid_message(PEER, &response(3, true)).unwrap());
+    assert!(node.is_valid_message(PEER, &response(4, true)).unwrap());
 }

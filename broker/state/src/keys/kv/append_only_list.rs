@@ -20,18 +20,18 @@ const BLOCK_ITEMS: u64 = 64;
 #[derive(Clone, Debug)]
 pub(super) struct PackedList {
     blocks: Vector<Arc<Vec<u8>>>,
-    first: u64,
-    next: u64,
+    first_id: u64,
+    next_id: u64,
 }
 
 impl Default for PackedList {
     fn default() -> Self {
-        Self { blocks: Vector::new(), first: 1, next: 1 }
+        Self { blocks: Vector::new(), first_id: 1, next_id: 1 }
     }
 }
 
 /// Returns the block number of an item, and its index in that block.
-fn locate(id: u64) -> (usize, usize) {
+fn block_and_index_of(id: u64) -> (usize, usize) {
     let to_usize = |id| usize::try_from(id).expect("the items fit into memory");
     (to_usize((id - 1) / BLOCK_ITEMS), to_usize((id - 1) % BLOCK_ITEMS))
 }
@@ -39,17 +39,17 @@ fn locate(id: u64) -> (usize, usize) {
 impl PackedList {
     /// Returns the number of items.
     pub(super) fn len(&self) -> usize {
-        usize::try_from(self.next - self.first).expect("the items fit into memory")
+        usize::try_from(self.next_id - self.first_id).expect("the items fit into memory")
     }
 
     /// Returns the id that the next item will get.
     pub(super) fn next_id(&self) -> u64 {
-        self.next
+        self.next_id
     }
 
     /// Appends an item and returns its id.
     pub(super) fn push(&mut self, item: &[u8]) -> u64 {
-        if locate(self.next).1 == 0 {
+        if block_and_index_of(self.next_id).1 == 0 {
             if let Some(full) = self.blocks.back_mut() {
                 Arc::make_mut(full).shrink_to_fit();
             }
@@ -58,42 +58,44 @@ impl PackedList {
         let block = Arc::make_mut(self.blocks.back_mut().expect("the last block exists"));
         block.extend_from_slice(&length_prefix(item));
         block.extend_from_slice(item);
-        self.next += 1;
-        self.next - 1
+        self.next_id += 1;
+        self.next_id - 1
     }
 
     /// Returns the item with this id, unless it has been trimmed.
     pub(super) fn get(&self, id: u64) -> Option<&[u8]> {
-        if !(self.first..self.next).contains(&id) {
+        if !(self.first_id..self.next_id).contains(&id) {
             return None;
         }
-        cpu_cost::spend(1);
-        let (block, at) = locate(id);
-        items(&self.blocks[block - locate(self.first).0]).nth(at)
+        cpu_cost::charge_units(1);
+        let (block, at) = block_and_index_of(id);
+        block_items(&self.blocks[block - block_and_index_of(self.first_id).0]).nth(at)
     }
 
     /// Replaces the item with this id, which must not be trimmed. Copies its block.
     pub(super) fn replace(&mut self, id: u64, item: &[u8]) {
-        let (block, at) = locate(id);
-        let block = &mut self.blocks[block - locate(self.first).0];
-        let mut lengths = items(block).map(|item| size_of::<u16>() + item.len());
+        let (block, at) = block_and_index_of(id);
+        let block = &mut self.blocks[block - block_and_index_of(self.first_id).0];
+        let mut lengths = block_items(block).map(|item| size_of::<u16>() + item.len());
         let start: usize = lengths.by_ref().take(at).sum();
         let end = start + lengths.next().expect("the item exists");
         drop(lengths);
-        cpu_cost::spend_bytes(block.len());
+        cpu_cost::charge_bytes(block.len());
         *block = Arc::new([&block[..start], &length_prefix(item), item, &block[end..]].concat());
     }
 
     /// Iterates over all items with their ids.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
-        let items = self.blocks.iter().flat_map(|block| items(block)).skip(locate(self.first).1);
-        (self.first..).zip(items.inspect(|_| cpu_cost::spend(1)))
+        let items =
+            self.blocks.iter().flat_map(|block| block_items(block)).skip(block_and_index_of(self.first_id).1);
+        (self.first_id..).zip(items.inspect(|_| cpu_cost::charge_units(1)))
     }
 
     /// Drops the items whose id is below `before`.
     pub(super) fn trim_before(&mut self, before: u64) {
-        (locate(self.first).0..locate(before).0).for_each(|_| _ = self.blocks.pop_front());
-        self.first = before;
+        (block_and_index_of(self.first_id).0..block_and_index_of(before).0)
+            .for_each(|_| _ = self.blocks.pop_front());
+        self.first_id = before;
     }
 
     /// Returns the blocks for a checkpoint, without copying them.
@@ -109,13 +111,16 @@ impl PackedList {
 
     /// Returns the id of the first item and of the next one.
     pub(super) fn id_range(&self) -> [u64; 2] {
-        [self.first, self.next]
+        [self.first_id, self.next_id]
     }
 
     /// Restores the list from a checkpoint.
-    pub(super) fn from_blocks(blocks: impl IntoIterator<Item = Bytes>, [first, next]: [u64; 2]) -> Self {
+    pub(super) fn from_blocks(
+        blocks: impl IntoIterator<Item = Bytes>,
+        [first_id, next_id]: [u64; 2],
+    ) -> Self {
         let blocks = blocks.into_iter().map(|block| Arc::new(block.into()));
-        Self { blocks: blocks.collect(), first, next }
+        Self { blocks: blocks.collect(), first_id, next_id }
     }
 }
 
@@ -124,7 +129,7 @@ fn length_prefix(item: &[u8]) -> [u8; 2] {
 }
 
 /// Iterates over the items of a block.
-fn items(mut block: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn block_items(mut block: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = block.split_first_chunk()?;
         let item;

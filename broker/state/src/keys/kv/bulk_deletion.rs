@@ -21,35 +21,35 @@ pub(super) struct BulkDeletion {
     /// The revision that deleted the keys.
     pub(super) revision: Revision,
     /// The keys that are not in the history yet, with their last versions.
-    pub(super) keys: PackedMap,
+    pub(super) remaining_keys: PackedMap,
     /// The first and the last key of the deletion.
-    bounds: [Bytes; 2],
+    key_bounds: [Bytes; 2],
 }
 
 impl BulkDeletion {
-    pub(super) fn new(at: Revision, keys: PackedMap) -> Self {
-        let ends = [keys.range(&[], None).next(), keys.range(&[], None).next_back()];
-        let bounds = ends.map(|entry| entry.map(|entry| entry.key().into()).unwrap_or_default());
-        Self { revision: at, keys, bounds }
+    pub(super) fn new(at: Revision, remaining_keys: PackedMap) -> Self {
+        let ends = [remaining_keys.range(&[], None).next(), remaining_keys.range(&[], None).next_back()];
+        let key_bounds = ends.map(|entry| entry.map(|entry| entry.key().into()).unwrap_or_default());
+        Self { revision: at, remaining_keys, key_bounds }
     }
 
     /// Returns the encoded last version of a key. Checks the bounds first, because every write of a new key searches
     /// all pending deletions.
     pub(super) fn get(&self, key: &[u8]) -> Option<&[u8]> {
-        let [first, last] = &self.bounds;
-        (&first[..]..=&last[..]).contains(&key).then(|| self.keys.get(key))?
+        let [first, last] = &self.key_bounds;
+        (&first[..]..=&last[..]).contains(&key).then(|| self.remaining_keys.get(key))?
     }
 
     /// Removes and returns the next batch of keys for the history. The batch grows with `others`, the number of other
     /// pending deletions.
     pub(super) fn take_batch(&mut self, others: usize) -> PackedMap {
         let batch = (BATCH_KEYS * (others + 1)).min(BATCH_KEYS_MAX);
-        let next = self.keys.range(&[], None).nth(batch).map(|entry| entry.key());
-        self.keys.take_range(&[], next.as_deref())
+        let next = self.remaining_keys.range(&[], None).nth(batch).map(|entry| entry.key());
+        self.remaining_keys.take_range(&[], next.as_deref())
     }
 
     /// Returns the hash of the deletion itself. The hashes of its versions stay as they were in `live`.
     pub(super) fn state_hash(&self) -> StateHash {
-        StateHash::of([self.revision.0])
+        StateHash::of_numbers([self.revision.0])
     }
 }

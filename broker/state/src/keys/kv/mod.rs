@@ -122,19 +122,19 @@ impl KeyWrite {
 /// 5. `state_hash` is the sum of the hashes of the items in `live` and `bulk_deletions`.
 #[derive(Clone, Debug)]
 pub struct KvView {
-    live: PackedMap,
+    live_keys: PackedMap,
     history: VersionHistory,
     /// Bulk deletions whose keys have not yet moved to `history`, oldest first.
     bulk_deletions: Vector<BulkDeletion>,
     /// An index of (lease, key) for each key with a lease. It may still include keys in `bulk_deletions`.
     lease_index: PackedMap,
     /// For each lease, the number of bytes that deleting its keys would write to the log.
-    lease_bytes: OrdMap<ProducerId, usize>,
+    lease_deletion_bytes: OrdMap<ProducerId, usize>,
     revision: Revision,
     /// The oldest revision that clients can read.
-    oldest: Revision,
+    oldest_revision: Revision,
     /// Retention of old versions, in milliseconds of log time.
-    history_ms: u64,
+    history_retention_ms: u64,
     /// Samples of the newest revision at past log times, for time-based compaction.
     revision_samples: OrdMap<u64, Revision>,
     /// The ACL table, derived from the rule keys.
@@ -167,14 +167,14 @@ enum KeyState<'a> {
 impl Default for KvView {
     fn default() -> Self {
         Self {
-            live: PackedMap::default(),
+            live_keys: PackedMap::default(),
             history: VersionHistory::default(),
             bulk_deletions: Vector::new(),
             lease_index: PackedMap::default(),
-            lease_bytes: OrdMap::new(),
+            lease_deletion_bytes: OrdMap::new(),
             revision: Revision(1),
-            oldest: Revision(1),
-            history_ms: HISTORY_MS,
+            oldest_revision: Revision(1),
+            history_retention_ms: HISTORY_MS,
             revision_samples: OrdMap::new(),
             acl: Arc::default(),
             quota_usage: QuotaUsage::default(),
@@ -192,20 +192,20 @@ impl KvView {
 
     /// Returns the oldest revision that clients can read.
     #[must_use]
-    pub fn oldest(&self) -> Revision {
-        self.oldest
+    pub fn oldest_revision(&self) -> Revision {
+        self.oldest_revision
     }
 
     /// Returns the number of keys.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.live.len()
+        self.live_keys.len()
     }
 
     /// Returns whether there are no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.live.len() == 0
+        self.live_keys.len() == 0
     }
 
     /// Returns the number of old versions that the view still holds.
@@ -216,7 +216,13 @@ impl KvView {
 
     pub(crate) fn state_hash(&self) -> StateHash {
         let StateHash(items) = self.state_hash;
-        StateHash::of([items, self.history.state_hash().0, self.revision.0, self.oldest.0, self.history_ms])
+        StateHash::of_numbers([
+            items,
+            self.history.state_hash().0,
+            self.revision.0,
+            self.oldest_revision.0,
+            self.history_retention_ms,
+        ])
     }
 
     /// Returns the revision at which a request reads: the requested one, or else the newest.
@@ -229,8 +235,8 @@ impl KvView {
             Some(requested) if requested > self.revision => {
                 Err(Rejection::FutureRevision { requested, newest: self.revision })
             }
-            Some(requested) if requested < self.oldest => {
-                Err(Rejection::Compacted { requested, oldest: self.oldest })
+            Some(requested) if requested < self.oldest_revision => {
+                Err(Rejection::Compacted { requested, oldest: self.oldest_revision })
             }
             requested => Ok(requested.unwrap_or(self.revision)),
         }
@@ -239,19 +245,19 @@ impl KvView {
     /// Returns the version of a key at a revision, which must be readable.
     pub(crate) fn get(&self, key: &[u8], at: Revision) -> Option<KeyVersion<'_>> {
         if at == self.revision {
-            return self.live.get(key).map(KeyVersion::decode);
+            return self.live_keys.get(key).map(KeyVersion::decode);
         }
-        self.version_at(self.newest(key)?, at).map(|(version, _)| version)
+        self.version_at(self.newest_key_state(key)?, at).map(|(version, _)| version)
     }
 
     /// Returns the revision that last wrote a key, or `None` if the key does not exist.
     #[must_use]
-    pub fn modified(&self, key: &[u8]) -> Option<Revision> {
-        self.get(key, self.revision).map(|version| version.modified)
+    pub fn mod_revision(&self, key: &[u8]) -> Option<Revision> {
+        self.get(key, self.revision).map(|version| version.mod_revision)
     }
 
-    fn newest(&self, key: &[u8]) -> Option<KeyState<'_>> {
-        let live = || self.live.get(key).map(|live| KeyState::Live(KeyVersion::decode(live)));
+    fn newest_key_state(&self, key: &[u8]) -> Option<KeyState<'_>> {
+        let live = || self.live_keys.get(key).map(|live| KeyState::Live(KeyVersion::decode(live)));
         let erased = || {
             let at_and_last =
                 self.bulk_deletions.iter().find_map(|deletion| Some((deletion.revision, deletion.get(key)?)));
@@ -268,16 +274,16 @@ impl KvView {
         at: Revision,
     ) -> Option<(KeyVersion<'a>, Option<Revision>)> {
         let chain = match newest {
-            KeyState::Live(version) if version.modified <= at => return Some((version, None)),
+            KeyState::Live(version) if version.mod_revision <= at => return Some((version, None)),
             KeyState::BulkDeleted(_, until) if until <= at => return None,
-            KeyState::BulkDeleted(version, until) if version.modified <= at => {
+            KeyState::BulkDeleted(version, until) if version.mod_revision <= at => {
                 return Some((version, Some(until)));
             }
             KeyState::Live(version) | KeyState::BulkDeleted(version, _) => version.chain,
             KeyState::Deleted(chain) => chain,
         };
-        let (old, _) = self.history.seek(chain, |old| old.end_revision > at);
-        let old = old.filter(|old| old.version.modified <= at)?;
+        let (old, _) = self.history.seek_back_while(chain, |old| old.end_revision > at);
+        let old = old.filter(|old| old.version.mod_revision <= at)?;
         Some((old.version, old.is_deleted().then_some(old.end_revision)))
     }
 
@@ -285,7 +291,7 @@ impl KvView {
     ///
     /// At an old revision, the iterator yields `None` for each scanned key that did not exist then, so that the caller
     /// can limit the cost of the scan.
-    pub(crate) fn select<'a>(
+    pub(crate) fn scan_at_revision<'a>(
         &'a self,
         keys: &KeyRange,
         at: Revision,
@@ -293,7 +299,7 @@ impl KvView {
     ) -> KeyIter<'a, Option<KeyVersion<'a>>> {
         match keys {
             KeyRange::Between { from, until } if at == self.revision => {
-                let live = self.live.range(from, until.as_deref());
+                let live = self.live_keys.range(from, until.as_deref());
                 let live = live.map(|entry| (entry.key().into(), Some(KeyVersion::decode(entry.content))));
                 if descending { Box::new(live.rev()) } else { Box::new(live) }
             }
@@ -307,11 +313,11 @@ impl KvView {
         }
     }
 
-    /// Iterates in key order over the newest state of each of `keys`, including deleted ones.
-    fn scan_newest<'a>(&'a self, keys: &KeyRange, descending: bool) -> KeyIter<'a, KeyState<'a>> {
-        let (from, until) = match keys {
+    /// Iterates in key order over the newest state of each of `remaining_keys`, including deleted ones.
+    fn scan_newest<'a>(&'a self, remaining_keys: &KeyRange, descending: bool) -> KeyIter<'a, KeyState<'a>> {
+        let (from, until) = match remaining_keys {
             KeyRange::One(key) => {
-                return Box::new(self.newest(key).map(|newest| (key.clone(), newest)).into_iter());
+                return Box::new(self.newest_key_state(key).map(|newest| (key.clone(), newest)).into_iter());
             }
             KeyRange::Between { from, until } => (from, until.as_deref()),
         };
@@ -322,20 +328,25 @@ impl KvView {
             let all = all.map(|(key, newest)| (Bytes::from(key), newest));
             if descending { Box::new(all.rev()) } else { Box::new(all) }
         }
-        let live = self.live.range(from, until);
+        let live = self.live_keys.range(from, until);
         let live = live.map(|entry| (entry.key(), KeyState::Live(KeyVersion::decode(entry.content))));
-        let deleted = self.history.deleted(from, until).map(|(key, chain)| (key, KeyState::Deleted(chain)));
-        let erased = self.bulk_deletions.iter().map(|BulkDeletion { revision: at, keys, .. }| {
-            let last = |content| KeyState::BulkDeleted(KeyVersion::decode(content), *at);
-            directed(keys.range(from, until).map(move |entry| (entry.key(), last(entry.content))), descending)
-        });
+        let deleted =
+            self.history.deleted_keys(from, until).map(|(key, chain)| (key, KeyState::Deleted(chain)));
+        let erased =
+            self.bulk_deletions.iter().map(|BulkDeletion { revision: at, remaining_keys, .. }| {
+                let last = |content| KeyState::BulkDeleted(KeyVersion::decode(content), *at);
+                directed(
+                    remaining_keys.range(from, until).map(move |entry| (entry.key(), last(entry.content))),
+                    descending,
+                )
+            });
         let others = [directed(live, descending), directed(deleted, descending)];
         Box::new(MergeIter::new(others.into_iter().chain(erased), descending))
     }
 
     /// Returns the number of keys from `from` up to, but not including, `until`.
-    pub(crate) fn count(&self, from: &[u8], until: Option<&[u8]>) -> usize {
-        self.live.count(from, until)
+    pub(crate) fn count_between(&self, from: &[u8], until: Option<&[u8]>) -> usize {
+        self.live_keys.count(from, until)
     }
 
     /// Returns at most `limit` versions of a key, newest first, and only those before the revision `before` if it is
@@ -349,19 +360,19 @@ impl KvView {
         let before = before.unwrap_or(Revision(u64::MAX));
         let mut all = Vec::new();
         let mut visit = |version: KeyVersion<'a>, until: Revision, is_deleted: bool| {
-            let deletion = (is_deleted && until >= self.oldest).then_some((until, None));
-            let stored = (until > self.oldest).then_some((version.modified, Some(version)));
+            let deletion = (is_deleted && until >= self.oldest_revision).then_some((until, None));
+            let stored = (until > self.oldest_revision).then_some((version.mod_revision, Some(version)));
             all.extend(deletion.into_iter().chain(stored).filter(|(revision, _)| *revision < before));
-            all.len() < limit && until > self.oldest
+            all.len() < limit && until > self.oldest_revision
         };
-        let (chain, has_more) = match self.newest(key) {
+        let (chain, has_more) = match self.newest_key_state(key) {
             None => return all,
             Some(KeyState::Live(version)) => (version.chain, visit(version, Revision(u64::MAX), false)),
             Some(KeyState::BulkDeleted(version, at)) => (version.chain, visit(version, at, true)),
             Some(KeyState::Deleted(chain)) => (chain, true),
         };
         if has_more {
-            let (_, chain) = self.history.seek(chain, |old| old.version.modified >= before);
+            let (_, chain) = self.history.seek_back_while(chain, |old| old.version.mod_revision >= before);
             let mut older = self.history.iter_chain(chain);
             while older.next().is_some_and(|old| visit(old.version, old.end_revision, old.is_deleted())) {}
         }
@@ -371,7 +382,7 @@ impl KvView {
 
     /// Scans `keys`, and yields each scanned key with whether the revision `at` deleted it. Compacted deletions are not
     /// reported.
-    pub fn deleted_at(&self, keys: &KeyRange, at: Revision) -> KeyIter<'_, bool> {
+    pub fn scan_deleted_at(&self, keys: &KeyRange, at: Revision) -> KeyIter<'_, bool> {
         let before = Revision(at.0 - 1);
         Box::new(self.scan_newest(keys, false).map(move |(key, newest)| {
             let previous = self.version_at(newest, before);
@@ -381,8 +392,8 @@ impl KvView {
 
     /// Returns the creation revision and the version number that the next write to a key will get.
     pub(crate) fn next_version(&self, key: &[u8]) -> (Revision, u64) {
-        let live = self.live.get(key).map(KeyVersion::decode);
-        live.map_or((self.revision.plus(1), 1), |live| (live.created, live.version + 1))
+        let live = self.live_keys.get(key).map(KeyVersion::decode);
+        live.map_or((self.revision.plus(1), 1), |live| (live.create_revision, live.version + 1))
     }
 
     /// Applies the writes of a transaction. `values` holds the concatenated values, which start at byte `at` in the
@@ -400,10 +411,10 @@ impl KvView {
                 KeyWrite::Put { key, bytes, created, version, lease } => {
                     let end = begin + *bytes as usize;
                     let value = StoredValueRef::new(&values[begin..end], index, at + begin);
-                    let (modified, lease) = (self.revision, *lease);
+                    let (mod_revision, lease) = (self.revision, *lease);
                     let version = KeyVersion {
-                        created: *created,
-                        modified,
+                        create_revision: *created,
+                        mod_revision,
                         version: *version,
                         value,
                         lease,
@@ -431,7 +442,7 @@ impl KvView {
         let mut ranges = DeletedRanges::default();
         for written in written {
             let KeyWrite::Delete { keys: KeyRange::Between { from, until }, .. } = written else { continue };
-            match self.live.has_more_than(BULK_DELETION_KEYS, from, until.as_deref()) {
+            match self.live_keys.has_more_than(BULK_DELETION_KEYS, from, until.as_deref()) {
                 true => ranges.bulk.push((from, until.as_deref())),
                 false => ranges.key_by_key.add(from, until.as_ref()),
             }
@@ -442,7 +453,7 @@ impl KvView {
     /// Iterates over the current keys in these ranges, in ascending order.
     pub(crate) fn keys_within(&self, ranges: &KeyRanges) -> impl Iterator<Item = Vec<u8>> {
         let entries =
-            ranges.iter().flat_map(|(from, until)| self.live.range(from, until.map(|until| &until[..])));
+            ranges.iter().flat_map(|(from, until)| self.live_keys.range(from, until.map(|until| &until[..])));
         entries.map(|entry| entry.key())
     }
 
@@ -454,10 +465,10 @@ impl KvView {
     }
 
     fn rebuild_acl(&mut self) {
-        self.acl = Arc::new(AclTable::read(self.iter_live(kinds::ACL_RULE).map(|(key, _)| key)));
+        self.acl = Arc::new(AclTable::from_rule_keys(self.iter_live(kinds::ACL_RULE).map(|(key, _)| key)));
         self.quota_usage = QuotaUsage::compute(
             self.acl.key_quotas().map(|(_, keys, _)| keys),
-            &self.live,
+            &self.live_keys,
             &self.quota_usage,
         );
     }
@@ -480,12 +491,12 @@ impl KvView {
         changes.dedup_by(|(a, _), (b, _)| a == b);
         let mut live = Vec::with_capacity(changes.len());
         for (key, version) in changes {
-            let chain = match self.live.get(&key).map(<[u8]>::to_vec) {
+            let chain = match self.live_keys.get(&key).map(<[u8]>::to_vec) {
                 Some(before) => {
                     let before = KeyVersion::decode(&before);
                     self.state_hash -= before.state_hash(&key);
                     self.quota_usage.subtract(&key, &before);
-                    self.detach(&key, before.lease);
+                    self.detach_from_lease(&key, before.lease);
                     match version {
                         Some(_) => self.history.push((&key, before), self.revision, false),
                         None => {
@@ -503,17 +514,17 @@ impl KvView {
             if let Some(version) = &version {
                 self.state_hash += version.state_hash(&key);
                 self.quota_usage.add(&key, version);
-                self.attach(&key, version.lease);
+                self.attach_to_lease(&key, version.lease);
             }
             live.push((key, version.map(|version| version.encode())));
         }
-        self.history.compact(self.oldest, 2 * live.len());
-        self.live.apply_batch(&live);
+        self.history.compact(self.oldest_revision, 2 * live.len());
+        self.live_keys.apply_batch(&live);
     }
 
     /// Deletes the keys from `from` up to, but not including, `until` in bulk, at the current revision.
     fn bulk_delete(&mut self, from: &[u8], until: Option<&[u8]>) {
-        let keys = self.live.take_range(from, until);
+        let keys = self.live_keys.take_range(from, until);
         if keys.len() > 0 {
             self.quota_usage.subtract_all(&keys);
             let deletion = BulkDeletion::new(self.revision, keys);
@@ -530,11 +541,11 @@ impl KvView {
             let (key, version) = (entry.key(), KeyVersion::decode(entry.content));
             self.release_bulk_deleted(&key, version);
             // Drop versions that are already compacted.
-            if deletion.revision >= self.oldest {
+            if deletion.revision >= self.oldest_revision {
                 self.history.push_deleted((&key, version), deletion.revision);
             }
         }
-        if deletion.keys.len() > 0 {
+        if deletion.remaining_keys.len() > 0 {
             self.state_hash += deletion.state_hash();
             self.bulk_deletions.push_front(deletion);
         }
@@ -549,11 +560,11 @@ impl KvView {
         drop(found);
         let (mut deletion, version) = (self.bulk_deletions.remove(at), KeyVersion::decode(&version));
         self.state_hash -= deletion.state_hash();
-        deletion.keys.remove(key);
+        deletion.remaining_keys.remove(key);
         self.release_bulk_deleted(key, version);
-        let is_readable = deletion.revision >= self.oldest;
+        let is_readable = deletion.revision >= self.oldest_revision;
         let chain = is_readable.then(|| self.history.push((key, version), deletion.revision, true));
-        if deletion.keys.len() > 0 {
+        if deletion.remaining_keys.len() > 0 {
             self.state_hash += deletion.state_hash();
             self.bulk_deletions.insert(at, deletion);
         }
@@ -562,39 +573,40 @@ impl KvView {
 
     fn release_bulk_deleted(&mut self, key: &[u8], version: KeyVersion<'_>) {
         self.state_hash -= version.state_hash(key);
-        self.detach(key, version.lease);
+        self.detach_from_lease(key, version.lease);
     }
 
     /// Records that the value that the revision `modified` wrote to a key now has a copy. Does nothing if that version
     /// is freed. The state hash does not depend on the location of a value.
     pub(crate) fn relocate_value(&mut self, key: &[u8], modified: Revision, copy: StoredValueRef<'_>) {
         let StoredValueRef::InLog(copy) = copy else { return };
-        let (newest, deleted_at) = match self.newest(key) {
+        let (newest, deleted_at) = match self.newest_key_state(key) {
             None => return,
             Some(KeyState::Deleted(chain)) => return self.history.relocate_value(chain, modified, copy),
             Some(KeyState::Live(version)) => (version, None),
             Some(KeyState::BulkDeleted(version, at)) => (version, Some(at)),
         };
         let chain = newest.chain;
-        let Some(relocated) = newest.relocated(modified, copy).map(|version| version.encode()) else {
+        let Some(relocated) = newest.with_relocated_value(modified, copy).map(|version| version.encode())
+        else {
             return self.history.relocate_value(chain, modified, copy);
         };
         let deletion =
             deleted_at.and_then(|_| self.bulk_deletions.iter_mut().find(|it| it.get(key).is_some()));
-        deletion.map_or(&mut self.live, |deletion| &mut deletion.keys).insert(key, &relocated);
+        deletion.map_or(&mut self.live_keys, |deletion| &mut deletion.remaining_keys).insert(key, &relocated);
     }
 
     /// Scans the keys from `from` on in ascending order, and yields each with its version at the oldest readable
     /// revision, if it existed then. These versions and the later changes make up all readable versions.
-    pub fn iter_oldest_from(&self, from: Bytes) -> KeyIter<'_, Option<KeyVersion<'_>>> {
-        self.select(&KeyRange::Between { from, until: None }, self.oldest, false)
+    pub fn scan_at_oldest_revision(&self, from: Bytes) -> KeyIter<'_, Option<KeyVersion<'_>>> {
+        self.scan_at_revision(&KeyRange::Between { from, until: None }, self.oldest_revision, false)
     }
 
     /// Returns whether compacted versions still take up memory. Each log entry frees some.
     #[must_use]
     pub fn has_unfreed_versions(&self) -> bool {
         !self.bulk_deletions.is_empty()
-            || self.history.iter().next().is_some_and(|old| old.end_revision < self.oldest)
+            || self.history.iter().next().is_some_and(|old| old.end_revision < self.oldest_revision)
     }
 
     /// Iterates over the keys from `from` on in ascending order, with their current versions.
@@ -602,7 +614,7 @@ impl KvView {
         &'a self,
         from: &[u8],
     ) -> impl Iterator<Item = (Bytes, KeyVersion<'a>)> + use<'a> {
-        self.live.range(from, None).map(|entry| (entry.key().into(), KeyVersion::decode(entry.content)))
+        self.live_keys.range(from, None).map(|entry| (entry.key().into(), KeyVersion::decode(entry.content)))
     }
 
     /// Returns the current keys of one kind, in ascending order.
@@ -612,10 +624,10 @@ impl KvView {
     }
 
     /// Returns the number of current keys in a range.
-    pub(crate) fn count_in(&self, keys: &KeyRange) -> usize {
+    pub(crate) fn count_in_range(&self, keys: &KeyRange) -> usize {
         match keys {
-            KeyRange::One(key) => self.live.get(key).is_some().into(),
-            KeyRange::Between { from, until } => self.count(from, until.as_deref()),
+            KeyRange::One(key) => self.live_keys.get(key).is_some().into(),
+            KeyRange::Between { from, until } => self.count_between(from, until.as_deref()),
         }
     }
 
@@ -624,30 +636,35 @@ impl KvView {
         &self,
     ) -> (impl Iterator<Item = ValueLocation>, impl Iterator<Item = ValueLocation>) {
         let location = |version: KeyVersion<'_>| version.location();
-        let live =
-            self.live.range(&[], None).filter_map(move |entry| location(KeyVersion::decode(entry.content)));
-        let oldest = self.oldest;
+        let live = self
+            .live_keys
+            .range(&[], None)
+            .filter_map(move |entry| location(KeyVersion::decode(entry.content)));
+        let oldest = self.oldest_revision;
         let past = self.history.iter().filter(move |old| old.end_revision > oldest);
         let past = past.filter_map(move |old| location(old.version));
         let erased = self.bulk_deletions.iter().filter(move |erased| erased.revision > oldest);
-        let erased = erased.flat_map(|erased| erased.keys.range(&[], None));
+        let erased = erased.flat_map(|erased| erased.remaining_keys.range(&[], None));
         let erased = erased.filter_map(move |entry| location(KeyVersion::decode(entry.content)));
         (live, past.chain(erased))
     }
 
-    fn attach(&mut self, key: &[u8], lease: Option<ProducerId>) {
+    fn attach_to_lease(&mut self, key: &[u8], lease: Option<ProducerId>) {
         if let Some(lease) = lease {
             self.lease_index.insert(&lease_index_key(lease, key), &[]);
-            *self.lease_bytes.entry(lease).or_default() += deletion_bytes_max(key);
+            *self.lease_deletion_bytes.entry(lease).or_default() += deletion_bytes_max(key);
         }
     }
 
-    fn detach(&mut self, key: &[u8], lease: Option<ProducerId>) {
+    fn detach_from_lease(&mut self, key: &[u8], lease: Option<ProducerId>) {
         let Some(lease) = lease else { return };
-        let load =
-            self.lease_bytes.remove(&lease).unwrap_or_default().saturating_sub(deletion_bytes_max(key));
+        let load = self
+            .lease_deletion_bytes
+            .remove(&lease)
+            .unwrap_or_default()
+            .saturating_sub(deletion_bytes_max(key));
         if load > 0 {
-            self.lease_bytes.insert(lease, load);
+            self.lease_deletion_bytes.insert(lease, load);
         }
         self.lease_index.remove(&lease_index_key(lease, key));
     }
@@ -662,19 +679,19 @@ impl KvView {
         let all = self.lease_index.range(&begin, Some(&end));
         let all = all.map(|entry| Bytes::from(entry.key()).slice(size_of::<u64>()..));
         all.filter(move |key| {
-            self.live.get(key).map(KeyVersion::decode).is_some_and(|live| live.lease == Some(session))
+            self.live_keys.get(key).map(KeyVersion::decode).is_some_and(|live| live.lease == Some(session))
         })
     }
 
     /// Returns an upper bound in bytes for the key deletions that are logged when this session ends. Keys in pending
     /// bulk deletions are included.
-    pub(crate) fn lease_bytes_max(&self, session: ProducerId) -> usize {
-        self.lease_bytes.get(&session).copied().unwrap_or_default()
+    pub(crate) fn lease_deletion_bytes_max(&self, session: ProducerId) -> usize {
+        self.lease_deletion_bytes.get(&session).copied().unwrap_or_default()
     }
 
     /// Compacts the view up to a revision, which must exist.
     pub(crate) fn compact(&mut self, oldest: Revision) {
-        self.oldest = self.oldest.max(oldest);
+        self.oldest_revision = self.oldest_revision.max(oldest);
     }
 
     /// Increases the revision by `by`, and drops all old versions.
@@ -685,7 +702,7 @@ impl KvView {
         self.history.clear();
         self.revision_samples = OrdMap::default();
         self.revision = self.revision.plus(by);
-        self.oldest = self.revision;
+        self.oldest_revision = self.revision;
     }
 
     /// Sets the revision of a key-value view in which each key was written only once. Older revisions become
@@ -696,18 +713,18 @@ impl KvView {
     }
 
     /// Returns the retention of old versions, in milliseconds of log time.
-    pub(crate) fn history_ms(&self) -> u64 {
-        self.history_ms
+    pub(crate) fn history_retention_ms(&self) -> u64 {
+        self.history_retention_ms
     }
 
     /// Sets the retention of old versions, in milliseconds of log time.
-    pub(crate) fn set_history_ms(&mut self, history_ms: u64) {
-        self.history_ms = history_ms;
+    pub(crate) fn set_history_retention_ms(&mut self, history_ms: u64) {
+        self.history_retention_ms = history_ms;
     }
 
     /// Returns whether an entry at this log time would compact versions that have exceeded the retention.
     pub fn is_compaction_due(&self, log_time_ms: u64) -> bool {
-        self.revision_samples.get_min().is_some_and(|(at, _)| at + self.history_ms <= log_time_ms)
+        self.revision_samples.get_min().is_some_and(|(at, _)| at + self.history_retention_ms <= log_time_ms)
     }
 
     /// Compacts the versions that have exceeded the retention, and frees a batch of compacted ones. Called at the start
@@ -721,12 +738,12 @@ impl KvView {
         }
         let last = self.revision_samples.get_max().copied();
         if last.is_none_or(|(at, revision)| {
-            revision < self.revision && at + self.history_ms / AGE_BUCKETS <= log_time_ms
+            revision < self.revision && at + self.history_retention_ms / AGE_BUCKETS <= log_time_ms
         }) {
             self.revision_samples.insert(log_time_ms, self.revision);
         }
         self.drain_bulk_deletion();
-        self.history.compact(self.oldest, COMPACTION_BATCH);
+        self.history.compact(self.oldest_revision, COMPACTION_BATCH);
     }
 
     /// Returns the view's metadata and blocks for a checkpoint. The blocks are shared, not copied.
@@ -737,39 +754,39 @@ impl KvView {
             all.extend(blocks);
             all[from..].iter().map(Bytes::len).collect()
         };
-        let (past, deleted) = self.history.parts();
+        let (past, deleted) = self.history.checkpoint_parts();
         let checkpoint = KvCheckpoint {
-            live: lengths(&mut self.live.blocks()),
-            history: lengths(&mut past.blocks()),
-            history_ids: past.id_range(),
-            deleted: lengths(&mut deleted.blocks()),
+            live_block_lengths: lengths(&mut self.live_keys.blocks()),
+            history_block_lengths: lengths(&mut past.blocks()),
+            history_id_range: past.id_range(),
+            deleted_block_lengths: lengths(&mut deleted.blocks()),
             bulk_deletions: self
                 .bulk_deletions
                 .iter()
-                .map(|one| (one.revision, lengths(&mut one.keys.blocks())))
+                .map(|one| (one.revision, lengths(&mut one.remaining_keys.blocks())))
                 .collect(),
-            revisions: [self.revision, self.oldest],
-            history_ms: self.history_ms,
-            ages: self.revision_samples.iter().map(|(&at, &revision)| (at, revision)).collect(),
+            newest_and_oldest_revision: [self.revision, self.oldest_revision],
+            history_retention_ms: self.history_retention_ms,
+            revision_samples: self.revision_samples.iter().map(|(&at, &revision)| (at, revision)).collect(),
         };
         (checkpoint, all)
     }
 
     /// Returns a copy of the view whose hash and sizes are recomputed from its keys.
-    fn recompute_derived(&self) -> Self {
+    fn with_recomputed_hash_and_sizes(&self) -> Self {
         let mut state_hash = StateHash::default();
-        for entry in self.live.range(&[], None) {
+        for entry in self.live_keys.range(&[], None) {
             state_hash += KeyVersion::decode(entry.content).state_hash(&entry.key());
         }
         for deletion in &self.bulk_deletions {
             state_hash += deletion.state_hash();
-            for entry in deletion.keys.range(&[], None) {
+            for entry in deletion.remaining_keys.range(&[], None) {
                 state_hash += KeyVersion::decode(entry.content).state_hash(&entry.key());
             }
         }
         let sizes = QuotaUsage::compute(
             self.acl.key_quotas().map(|(_, keys, _)| keys),
-            &self.live,
+            &self.live_keys,
             &QuotaUsage::default(),
         );
         Self { state_hash, quota_usage: sizes, ..self.clone() }
@@ -778,36 +795,53 @@ impl KvView {
     /// Restores the view from a checkpoint. Returns `None` if the blocks do not have the recorded lengths.
     pub(crate) fn from_checkpoint(checkpoint: KvCheckpoint, mut blocks: Bytes) -> Option<Self> {
         let KvCheckpoint {
-            live,
-            history: past,
-            history_ids: past_numbers,
-            deleted,
+            live_block_lengths: live,
+            history_block_lengths: past,
+            history_id_range: past_numbers,
+            deleted_block_lengths,
             bulk_deletions: erased,
-            revisions,
-            history_ms,
-            ages,
+            newest_and_oldest_revision,
+            history_retention_ms,
+            revision_samples,
         } = checkpoint;
-        let live = PackedMap::take_blocks(&mut blocks, live)?;
+        let live = PackedMap::from_checkpoint_blocks(&mut blocks, live)?;
         let past = past.into_iter().map(|length| (length <= blocks.len()).then(|| blocks.split_to(length)));
         let past = PackedList::from_blocks(past.collect::<Option<Vec<_>>>()?, past_numbers);
-        let past = VersionHistory::from_parts(past, PackedMap::take_blocks(&mut blocks, deleted)?);
-        let erased = erased
-            .into_iter()
-            .map(|(at, keys)| Some(BulkDeletion::new(at, PackedMap::take_blocks(&mut blocks, keys)?)));
+        let past = VersionHistory::from_parts(
+            past,
+            PackedMap::from_checkpoint_blocks(&mut blocks, deleted_block_lengths)?,
+        );
+        let erased = erased.into_iter().map(|(at, keys)| {
+            Some(BulkDeletion::new(at, PackedMap::from_checkpoint_blocks(&mut blocks, keys)?))
+        });
         let erased = erased.collect::<Option<_>>()?;
         if !blocks.is_empty() {
             return None;
         }
-        let ([revision, oldest], ages) = (revisions, ages.into_iter().collect());
-        let mut kv =
-            Self { live, history: past, bulk_deletions: erased, revision, oldest, ..Self::default() };
-        let all: Vec<_> =
-            kv.bulk_deletions.iter().map(|erased| erased.keys.clone()).chain([kv.live.clone()]).collect();
+        let ([revision, oldest_revision], revision_samples) =
+            (newest_and_oldest_revision, revision_samples.into_iter().collect());
+        let mut kv = Self {
+            live_keys: live,
+            history: past,
+            bulk_deletions: erased,
+            revision,
+            oldest_revision,
+            ..Self::default()
+        };
+        let all: Vec<_> = kv
+            .bulk_deletions
+            .iter()
+            .map(|erased| erased.remaining_keys.clone())
+            .chain([kv.live_keys.clone()])
+            .collect();
         for entry in all.iter().flat_map(|packed| packed.range(&[], None)) {
-            kv.attach(&entry.key(), KeyVersion::decode(entry.content).lease);
+            kv.attach_to_lease(&entry.key(), KeyVersion::decode(entry.content).lease);
         }
-        let access = Arc::new(AclTable::read(kv.iter_live(kinds::ACL_RULE).map(|(key, _)| key)));
-        Some(Self { history_ms, revision_samples: ages, acl: access, ..kv }.recompute_derived())
+        let access = Arc::new(AclTable::from_rule_keys(kv.iter_live(kinds::ACL_RULE).map(|(key, _)| key)));
+        Some(
+            Self { history_retention_ms, revision_samples, acl: access, ..kv }
+                .with_recomputed_hash_and_sizes(),
+        )
     }
 }
 
@@ -825,14 +859,14 @@ pub fn deletion_bytes_max(key: &[u8]) -> usize {
 /// order.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct KvCheckpoint {
-    live: Vec<usize>,
-    history: Vec<usize>,
+    live_block_lengths: Vec<usize>,
+    history_block_lengths: Vec<usize>,
     /// The ids of the first old version and of the next one.
-    history_ids: [u64; 2],
-    deleted: Vec<usize>,
+    history_id_range: [u64; 2],
+    deleted_block_lengths: Vec<usize>,
     bulk_deletions: Vec<(Revision, Vec<usize>)>,
     /// The newest revision, and the oldest revision that clients can read.
-    revisions: [Revision; 2],
-    history_ms: u64,
-    ages: Vec<(u64, Revision)>,
+    newest_and_oldest_revision: [Revision; 2],
+    history_retention_ms: u64,
+    revision_samples: Vec<(u64, Revision)>,
 }

@@ -28,18 +28,18 @@ use crate::{keys::key_ranges::KeyRanges, packed_map::PackedMap};
 pub(super) struct QuotaUsage(OrdMap<Bytes, Option<u64>>);
 
 /// Returns the total size in bytes of the keys in `from..until` and their values.
-fn range_size(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
+fn range_bytes(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
     let sizes = keys
         .range(from, until)
-        .map(|entry| entry_size(entry.key_bytes(), &KeyVersion::decode(entry.content)));
+        .map(|entry| key_value_bytes(entry.key_len(), &KeyVersion::decode(entry.content)));
     sizes.sum()
 }
 
 /// Returns the total size in bytes of the keys that count towards the part `from..until`.
-fn part_size(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
+fn interval_bytes(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
     let Some((namespace, all_names)) = any_kind::namespace_prefix(from).zip(any_kind::kind_prefix(from))
     else {
-        return range_size(keys, from, until);
+        return range_bytes(keys, from, until);
     };
     let namespace_end = any_kind::prefix_end(namespace);
     let first_name = &from[all_names.len()..];
@@ -55,14 +55,14 @@ fn part_size(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
         };
         cursor = any_kind::prefix_end(kind);
         let end = end_name.map_or_else(|| cursor.clone(), |name| [kind, name].concat());
-        size += range_size(keys, &[kind, first_name].concat(), Some(&end));
+        size += range_bytes(keys, &[kind, first_name].concat(), Some(&end));
     }
     size
 }
 
 /// Returns the size of a key and its value in bytes.
-fn entry_size(key_bytes: usize, version: &KeyVersion<'_>) -> u64 {
-    (key_bytes + version.value.bytes()) as u64
+fn key_value_bytes(key_bytes: usize, version: &KeyVersion<'_>) -> u64 {
+    (key_bytes + version.value.value_bytes()) as u64
 }
 
 impl QuotaUsage {
@@ -82,37 +82,37 @@ impl QuotaUsage {
         let bounds: Vec<_> = sizes.0.keys().cloned().collect();
         for (at, from) in bounds.iter().enumerate().filter(|(_, from)| counted.contains(from)) {
             let until = bounds.get(at + 1);
-            let cached = before.0.get(from).copied().flatten().filter(|_| before.part_end(from) == until);
+            let cached = before.0.get(from).copied().flatten().filter(|_| before.interval_end(from) == until);
             sizes.0.insert(
                 from.clone(),
-                cached.or_else(|| Some(part_size(live, from, until.map(|until| &until[..])))),
+                cached.or_else(|| Some(interval_bytes(live, from, until.map(|until| &until[..])))),
             );
         }
         sizes
     }
 
     /// Returns the exclusive end of the key interval that starts at `from`.
-    fn part_end(&self, from: &Bytes) -> Option<&Bytes> {
+    fn interval_end(&self, from: &Bytes) -> Option<&Bytes> {
         self.0.range::<_, Bytes>((Bound::Excluded(from), Bound::Unbounded)).next().map(|(until, _)| until)
     }
 
-    fn part_size_mut(&mut self, key: &[u8]) -> Option<&mut u64> {
+    fn interval_bytes_mut(&mut self, key: &[u8]) -> Option<&mut u64> {
         // Fast path: every write calls this, and most clusters have no quota on keys.
         if self.0.is_empty() {
             return None;
         }
-        self.0.get_prev_mut(&*any_kind::key(key)).and_then(|(_, size)| size.as_mut())
+        self.0.get_prev_mut(&*any_kind::key_without_kind(key)).and_then(|(_, size)| size.as_mut())
     }
 
     pub(super) fn add(&mut self, key: &[u8], version: &KeyVersion<'_>) {
-        if let Some(size) = self.part_size_mut(key) {
-            *size += entry_size(key.len(), version);
+        if let Some(size) = self.interval_bytes_mut(key) {
+            *size += key_value_bytes(key.len(), version);
         }
     }
 
     pub(super) fn subtract(&mut self, key: &[u8], version: &KeyVersion<'_>) {
-        if let Some(size) = self.part_size_mut(key) {
-            *size -= entry_size(key.len(), version);
+        if let Some(size) = self.interval_bytes_mut(key) {
+            *size -= key_value_bytes(key.len(), version);
         }
     }
 
@@ -121,8 +121,8 @@ impl QuotaUsage {
         let parts: Vec<_> =
             self.0.iter().filter(|(_, size)| size.is_some()).map(|(from, _)| from.clone()).collect();
         for from in parts {
-            let removed = part_size(keys, &from, self.part_end(&from).map(|until| &until[..]));
-            *self.part_size_mut(&from).expect("the part has a size") -= removed;
+            let removed = interval_bytes(keys, &from, self.interval_end(&from).map(|until| &until[..]));
+            *self.interval_bytes_mut(&from).expect("the part has a size") -= removed;
         }
     }
 

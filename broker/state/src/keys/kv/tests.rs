@@ -42,38 +42,42 @@ fn key(number: u32) -> Bytes {
 
 /// Collects the keys of a listing, without the entries that the view scanned but did not return.
 fn collect_keys(listed: KeyIter<'_, Option<KeyVersion<'_>>>) -> Vec<(Bytes, Revision)> {
-    listed.filter_map(|(key, version)| Some((key, version?.modified))).collect()
+    listed.filter_map(|(key, version)| Some((key, version?.mod_revision))).collect()
 }
 
-fn check(kv: &KvView, model: &RevisionModel) {
+fn assert_matches_model(kv: &KvView, model: &RevisionModel) {
     let StateHash(tally) = kv.state_hash;
-    let rebuilt = kv.recompute_derived();
+    let rebuilt = kv.with_recomputed_hash_and_sizes();
     assert_eq!(tally, rebuilt.state_hash.0, "the incremental hash matches the recomputed hash");
     assert_eq!(kv.history.state_hash(), kv.history.recompute_hash().state_hash());
     assert_eq!(kv.quota_usage, rebuilt.quota_usage, "the incremental sizes match the recomputed sizes");
     let (from, until) = (key(700), key(3100));
     let some = KeyRange::between(from.clone(), until.clone());
-    for (revision, live_keys) in model.range(kv.oldest.0..) {
+    for (revision, live_keys) in model.range(kv.oldest_revision.0..) {
         let at = Revision(*revision);
         let expected: Vec<_> =
             live_keys.range(from.clone()..until.clone()).map(|(key, at)| (key.clone(), *at)).collect();
-        assert_eq!(collect_keys(kv.select(&some, at, false)), expected, "at {revision}");
-        let mut backwards = collect_keys(kv.select(&some, at, true));
+        assert_eq!(collect_keys(kv.scan_at_revision(&some, at, false)), expected, "at {revision}");
+        let mut backwards = collect_keys(kv.scan_at_revision(&some, at, true));
         backwards.reverse();
         assert_eq!(backwards, expected);
         for number in (0..4000).step_by(371) {
-            let found = kv.get(&key(number), at).map(|version| version.modified);
+            let found = kv.get(&key(number), at).map(|version| version.mod_revision);
             assert_eq!(found, live_keys.get(&key(number)).copied(), "{number} at {revision}");
         }
-        if let Some(before) = model.get(&(revision - 1)).filter(|_| at > kv.oldest) {
+        if let Some(before) = model.get(&(revision - 1)).filter(|_| at > kv.oldest_revision) {
             let gone = before.range(from.clone()..until.clone()).map(|(key, _)| key);
             let gone: Vec<_> = gone.filter(|key| !live_keys.contains_key(*key)).cloned().collect();
-            let actual = kv.deleted_at(&some, at).filter(|(_, is_deleted)| *is_deleted).map(|(key, _)| key);
+            let actual =
+                kv.scan_deleted_at(&some, at).filter(|(_, is_deleted)| *is_deleted).map(|(key, _)| key);
             assert_eq!(actual.collect::<Vec<_>>(), gone);
         }
     }
     let (_, now) = model.last_key_value().expect("the model has the first revision");
-    assert_eq!((kv.len(), kv.count(&from, Some(&until))), (now.len(), now.range(from..until).count()));
+    assert_eq!(
+        (kv.len(), kv.count_between(&from, Some(&until))),
+        (now.len(), now.range(from..until).count())
+    );
 }
 
 proptest! {
@@ -97,7 +101,7 @@ proptest! {
                     let (all, below) = (format!("write keys:key/{number:02}"), format!("write keys:key/{number:02}7"));
                     let rules = [("a", &all[..]), ("a", "limit keys:1B"), ("b", &below), ("b", "limit keys:1B")];
                     rules.into_iter().map(|(client, rule)| {
-                        let key = rule.parse::<AclRule>().unwrap().key(client);
+                        let key = rule.parse::<AclRule>().unwrap().storage_key(client);
                         now.insert(key.clone(), next);
                         let (created, version) = kv.next_version(&key);
                         KeyWrite::Put { key, bytes: 0, created, version, lease: None }
@@ -110,22 +114,22 @@ proptest! {
                 }).collect(),
                 TestAction::Idle(entries) => {
                     (0..entries).for_each(|_| kv.advance_time(0));
-                    check(&kv, &model);
+                    assert_matches_model(&kv, &model);
                     continue;
                 }
                 TestAction::Compact => {
-                    kv.compact(Revision(kv.revision.0.midpoint(kv.oldest.0)));
-                    check(&kv, &model);
+                    kv.compact(Revision(kv.revision.0.midpoint(kv.oldest_revision.0)));
+                    assert_matches_model(&kv, &model);
                     continue;
                 }
             };
             kv.apply(&written, &[0; 7 * 3000], index, 0);
             model.insert(kv.revision.0, now);
-            check(&kv, &model);
+            assert_matches_model(&kv, &model);
             let (image, blocks) = kv.to_checkpoint();
             let rebuilt = KvView::from_checkpoint(image, blocks.concat().into()).unwrap();
             prop_assert_eq!(rebuilt.state_hash(), kv.state_hash());
-            check(&rebuilt, &model);
+            assert_matches_model(&rebuilt, &model);
         }
     }
 }
@@ -150,7 +154,7 @@ fn hot_key_is_readable_at_every_revision() {
         kv.compact(Revision(oldest));
         for revision in (oldest..=10_000).step_by(97) {
             let at = Revision(revision);
-            let modified = kv.get(&key, at).map(|version| version.modified);
+            let modified = kv.get(&key, at).map(|version| version.mod_revision);
             assert_eq!(modified, (revision > 1 && !is_deletion(revision)).then_some(at));
             let history = kv.history(&key, Some(at.plus(1)), 3);
             let actual: Vec<_> = history.iter().map(|(at, version)| (at.0, version.is_none())).collect();
@@ -209,7 +213,7 @@ fn bulk_deleted_key_keeps_its_history() {
             (vec![(4, true), (3, false)], vec![(2, true)])
         );
         assert_eq!(
-            (kv.lease_bytes_max(ProducerId(7)), kv.lease_keys(ProducerId(7), &[]).count()),
+            (kv.lease_deletion_bytes_max(ProducerId(7)), kv.lease_keys(ProducerId(7), &[]).count()),
             (load, 2000)
         );
     }

@@ -21,9 +21,9 @@ pub(super) const ENCODED_BYTES: usize = 48;
 /// One version of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyVersion<'a> {
-    pub(crate) created: Revision,
+    pub(crate) create_revision: Revision,
     /// The revision that wrote this version.
-    pub modified: Revision,
+    pub mod_revision: Revision,
     /// Number of writes to the key since it was created, including the first one.
     pub(crate) version: u64,
     /// The value, or its location in the log.
@@ -41,10 +41,10 @@ pub(crate) struct VersionChain {
     /// Number of older versions that the key has had.
     pub(super) len: u64,
     /// Id of the newest older version. Ids start at 1.
-    pub(super) last: u64,
+    pub(super) newest_id: u64,
     /// Id of the newest milestone version in the chain. In a milestone itself, this is the jump pointer to a much older
     /// version.
-    pub(super) jump: u64,
+    pub(super) jump_target_id: u64,
 }
 
 impl VersionChain {
@@ -79,9 +79,9 @@ pub enum StoredValueRef<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValueLocation {
     /// Raft index of the entry that contains the value.
-    pub index: Index,
+    pub entry_index: Index,
     /// Byte offset of the value in the entry's data.
-    pub at: u32,
+    pub byte_offset: u32,
     /// Length of the value in bytes.
     pub bytes: u32,
     /// CRC-32 of the value. A broker reads the value without the rest of the entry, so the entry's checksum cannot
@@ -110,24 +110,27 @@ impl ValueReader for () {
 
 /// An in-memory log: the data of each entry, by Raft index. The item at index 0 is empty.
 impl ValueReader for Vec<Bytes> {
-    fn value(&self, ValueLocation { index, at, bytes, .. }: ValueLocation) -> Result<Bytes, Rejection> {
-        Ok(self[index as usize].slice(at as usize..(at + bytes) as usize))
+    fn value(
+        &self,
+        ValueLocation { entry_index, byte_offset, bytes, .. }: ValueLocation,
+    ) -> Result<Bytes, Rejection> {
+        Ok(self[entry_index as usize].slice(byte_offset as usize..(byte_offset + bytes) as usize))
     }
 }
 
 impl<'a> StoredValueRef<'a> {
-    /// Creates the value that starts at byte `at` in the data of the entry `index`.
-    pub(crate) fn new(value: &'a [u8], index: Index, at: usize) -> Self {
+    /// Creates the value that starts at byte `byte_offset` in the data of the entry `entry_index`.
+    pub(crate) fn new(value: &'a [u8], entry_index: Index, byte_offset: usize) -> Self {
         if value.len() <= INLINE_BYTES_MAX {
             return Self::Inline(value);
         }
-        let at = u32::try_from(at).expect("an entry has less than 2 MiB");
+        let byte_offset = u32::try_from(byte_offset).expect("an entry has less than 2 MiB");
         let bytes = u32::try_from(value.len()).expect("a value is smaller than an entry");
-        Self::InLog(ValueLocation { index, at, bytes, crc: crc32fast::hash(value) })
+        Self::InLog(ValueLocation { entry_index, byte_offset, bytes, crc: crc32fast::hash(value) })
     }
 
     /// Returns the length of the value in bytes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn value_bytes(&self) -> usize {
         match self {
             Self::Inline(value) => value.len(),
             Self::InLog(location) => location.bytes as usize,
@@ -153,8 +156,8 @@ impl<'a> KeyVersion<'a> {
     }
 
     /// Returns this version with its value at `copy`, if the revision `modified` wrote it and the copy matches.
-    pub(super) fn relocated(self, modified: Revision, copy: ValueLocation) -> Option<Self> {
-        let original = self.location().filter(|_| self.modified == modified)?;
+    pub(super) fn with_relocated_value(self, modified: Revision, copy: ValueLocation) -> Option<Self> {
+        let original = self.location().filter(|_| self.mod_revision == modified)?;
         let is_same = original.bytes == copy.bytes && original.crc == copy.crc;
         is_same.then_some(Self { value: StoredValueRef::InLog(copy), ..self })
     }
@@ -165,8 +168,8 @@ impl<'a> KeyVersion<'a> {
 
     /// Appends the encoded version to `out`.
     pub(super) fn encode_into(&self, out: Vec<u8>) -> Vec<u8> {
-        let age = self.modified.0 - self.created.0;
-        let content = (self.modified.0, age, self.version, self.value);
+        let age = self.mod_revision.0 - self.create_revision.0;
+        let content = (self.mod_revision.0, age, self.version, self.value);
         let out =
             self.chain.encode_into(postcard::to_extend(&content, out).expect("a version always serializes"));
         // Most keys have no lease, so an absent lease takes no bytes.
@@ -183,8 +186,8 @@ impl<'a> KeyVersion<'a> {
         let lease = (!rest.is_empty())
             .then(|| postcard::from_bytes(rest).expect("only the lease follows the version chain"));
         Self {
-            created: Revision(modified - age),
-            modified: Revision(modified),
+            create_revision: Revision(modified - age),
+            mod_revision: Revision(modified),
             version,
             value,
             lease,
@@ -199,8 +202,8 @@ impl<'a> KeyVersion<'a> {
 
     /// Returns the hash of this version, given the precomputed hash of its key.
     pub(super) fn state_hash_with_key(&self, StateHash(key): StateHash) -> StateHash {
-        let value = u64::from(self.value.checksum()) << 32 | self.value.bytes() as u64;
+        let value = u64::from(self.value.checksum()) << 32 | self.value.value_bytes() as u64;
         let lease = self.lease.unwrap_or_default().0;
-        StateHash::of([key, self.created.0, self.modified.0, self.version, value, lease])
+        StateHash::of_numbers([key, self.create_revision.0, self.mod_revision.0, self.version, value, lease])
     }
 }

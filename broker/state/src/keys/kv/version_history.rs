@@ -80,7 +80,7 @@ impl<'a> OldVersion<'a> {
             VersionEndReason::Replaced(hash) => StateHash(u64::from_le_bytes(hash)),
             VersionEndReason::Deleted(key) => StateHash::of_bytes(key),
         };
-        StateHash::of([
+        StateHash::of_numbers([
             self.version.state_hash_with_key(key).0,
             self.end_revision.0,
             self.is_deleted().into(),
@@ -90,12 +90,12 @@ impl<'a> OldVersion<'a> {
 
 /// The old versions of all keys, and an index of the deleted keys. A clone is O(1).
 ///
-/// Invariants: `deleted` has the version chain of each deleted key whose last version is still stored. `state_hash` is
-/// the sum of the hashes of the items in `versions` and `deleted`.
+/// Invariants: `deleted_keys` has the version chain of each deleted key whose last version is still stored. `state_hash` is
+/// the sum of the hashes of the items in `versions` and `deleted_keys`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VersionHistory {
     versions: PackedList,
-    deleted: PackedMap,
+    deleted_keys: PackedMap,
     state_hash: StateHash,
 }
 
@@ -106,14 +106,14 @@ impl VersionHistory {
     }
 
     pub(super) fn state_hash(&self) -> StateHash {
-        StateHash::of([self.state_hash.0, self.versions.next_id()])
+        StateHash::of_numbers([self.state_hash.0, self.versions.next_id()])
     }
 
     /// Adds the last version of a deleted key.
     pub(super) fn push_deleted(&mut self, (key, version): (&[u8], KeyVersion<'_>), until: Revision) {
         let chain = self.push((key, version), until, true);
         self.state_hash += hash_deleted_key(key, chain);
-        self.deleted.insert(key, &chain.encode_into(Vec::new()));
+        self.deleted_keys.insert(key, &chain.encode_into(Vec::new()));
     }
 
     /// Adds a version that has ended, and returns the version chain for the key's next version. `is_deleted` is set if
@@ -130,37 +130,42 @@ impl VersionHistory {
         };
         let old = OldVersion { version, end_revision: until, end_reason };
         self.state_hash += old.state_hash();
-        let (len, last) = (version.chain.len + 1, self.versions.push(&old.encode()));
-        let milestone = if version.chain.len.is_multiple_of(STRIDE) { last } else { version.chain.jump };
-        let jump_of = |id| self.get(id).map(|older| older.version.chain.jump).filter(|jump| *jump > 0);
-        let jump = match len.is_multiple_of(STRIDE) && jump_distance(len / STRIDE) > 1 {
+        let (len, newest_id) = (version.chain.len + 1, self.versions.push(&old.encode()));
+        let milestone =
+            if version.chain.len.is_multiple_of(STRIDE) { newest_id } else { version.chain.jump_target_id };
+        let jump_of = |id| {
+            self.get(id)
+                .map(|older| older.version.chain.jump_target_id)
+                .filter(|jump_target_id| *jump_target_id > 0)
+        };
+        let jump_target_id = match len.is_multiple_of(STRIDE) && jump_distance(len / STRIDE) > 1 {
             // Two milestone groups of the same size merge, so the new jump pointer skips both.
             true => jump_of(milestone).and_then(jump_of).unwrap_or(milestone),
             false => milestone,
         };
-        VersionChain { len, last, jump }
+        VersionChain { len, newest_id, jump_target_id }
     }
 
     /// Removes a key from the deleted keys because it is being re-created, and returns its version chain.
     pub(super) fn take_deleted_chain(&mut self, key: &[u8]) -> VersionChain {
         let Some(chain) = self.deleted_chain(key) else { return VersionChain::default() };
         self.state_hash -= hash_deleted_key(key, chain);
-        self.deleted.remove(key);
+        self.deleted_keys.remove(key);
         chain
     }
 
     /// Returns the version chain of a deleted key.
     pub(super) fn deleted_chain(&self, key: &[u8]) -> Option<VersionChain> {
-        self.deleted.get(key).map(|chain| VersionChain::decode(chain).0)
+        self.deleted_keys.get(key).map(|chain| VersionChain::decode(chain).0)
     }
 
     /// Iterates over the deleted keys from `from` up to, but not including, `until`, in ascending order.
-    pub(super) fn deleted<'a>(
+    pub(super) fn deleted_keys<'a>(
         &'a self,
         from: &[u8],
         until: Option<&[u8]>,
     ) -> impl DoubleEndedIterator<Item = (Vec<u8>, VersionChain)> + use<'a> {
-        self.deleted.range(from, until).map(|entry| (entry.key(), VersionChain::decode(entry.content).0))
+        self.deleted_keys.range(from, until).map(|entry| (entry.key(), VersionChain::decode(entry.content).0))
     }
 
     fn get(&self, id: u64) -> Option<OldVersion<'_>> {
@@ -169,14 +174,15 @@ impl VersionHistory {
 
     /// Follows a version chain backwards while `is_later` holds. Returns the oldest such version, and the rest of the
     /// chain.
-    pub(super) fn seek(
+    pub(super) fn seek_back_while(
         &self,
         mut chain: VersionChain,
         is_later: impl Fn(&OldVersion<'_>) -> bool,
     ) -> (Option<OldVersion<'_>>, VersionChain) {
         let mut last = None;
         let next = |chain: VersionChain| {
-            let mut nearer = [chain.jump, chain.last].into_iter().filter_map(|id| self.get(id));
+            let mut nearer =
+                [chain.jump_target_id, chain.newest_id].into_iter().filter_map(|id| self.get(id));
             nearer.find(|old| is_later(old))
         };
         while let Some(old) = next(chain) {
@@ -188,18 +194,18 @@ impl VersionHistory {
 
     /// Points the version of a chain that the revision `modified` wrote at a copy of its value, unless it is freed.
     pub(super) fn relocate_value(&mut self, chain: VersionChain, modified: Revision, copy: ValueLocation) {
-        let (_, rest) = self.seek(chain, |old| old.version.modified > modified);
-        if let Some(old) = self.get(rest.last)
-            && let Some(version) = old.version.relocated(modified, copy)
+        let (_, rest) = self.seek_back_while(chain, |old| old.version.mod_revision > modified);
+        if let Some(old) = self.get(rest.newest_id)
+            && let Some(version) = old.version.with_relocated_value(modified, copy)
         {
             let encoded = OldVersion { version, ..old }.encode();
-            self.versions.replace(rest.last, &encoded);
+            self.versions.replace(rest.newest_id, &encoded);
         }
     }
 
     /// Iterates over all versions of a chain, newest first.
     pub(super) fn iter_chain(&self, chain: VersionChain) -> impl Iterator<Item = OldVersion<'_>> {
-        std::iter::successors(self.get(chain.last), |old| self.get(old.version.chain.last))
+        std::iter::successors(self.get(chain.newest_id), |old| self.get(old.version.chain.newest_id))
     }
 
     /// Iterates over all versions.
@@ -219,7 +225,8 @@ impl VersionHistory {
         for (id, state_hash, key) in compacted.collect::<Vec<_>>() {
             self.state_hash -= state_hash;
             self.versions.trim_before(id + 1);
-            if let Some(key) = key.filter(|key| self.deleted_chain(key).is_some_and(|chain| chain.last == id))
+            if let Some(key) =
+                key.filter(|key| self.deleted_chain(key).is_some_and(|chain| chain.newest_id == id))
             {
                 self.take_deleted_chain(&key);
             }
@@ -236,22 +243,22 @@ impl VersionHistory {
     pub(super) fn recompute_hash(&self) -> Self {
         let mut state_hash = StateHash::default();
         self.iter().for_each(|old| state_hash += old.state_hash());
-        self.deleted(&[], None).for_each(|(key, chain)| state_hash += hash_deleted_key(&key, chain));
+        self.deleted_keys(&[], None).for_each(|(key, chain)| state_hash += hash_deleted_key(&key, chain));
         Self { state_hash, ..self.clone() }
     }
 
     /// Returns the parts that a checkpoint stores.
-    pub(super) fn parts(&self) -> (&PackedList, &PackedMap) {
-        (&self.versions, &self.deleted)
+    pub(super) fn checkpoint_parts(&self) -> (&PackedList, &PackedMap) {
+        (&self.versions, &self.deleted_keys)
     }
 
-    pub(super) fn from_parts(versions: PackedList, deleted: PackedMap) -> Self {
-        Self { versions, deleted, state_hash: StateHash::default() }.recompute_hash()
+    pub(super) fn from_parts(versions: PackedList, deleted_keys: PackedMap) -> Self {
+        Self { versions, deleted_keys, state_hash: StateHash::default() }.recompute_hash()
     }
 }
 
 fn hash_deleted_key(key: &[u8], chain: VersionChain) -> StateHash {
-    StateHash::of([StateHash::of_bytes(key).0, chain.len, chain.last, chain.jump])
+    StateHash::of_numbers([StateHash::of_bytes(key).0, chain.len, chain.newest_id, chain.jump_target_id])
 }
 
 #[cfg(test)]
@@ -267,8 +274,10 @@ mod tests {
     fn finding_an_old_version_takes_logarithmic_time() {
         let (mut history, mut chain, newest) = (VersionHistory::default(), VersionChain::default(), 5000);
         for revision in 1..newest {
-            let (created, modified, value) = (Revision(1), Revision(revision), StoredValueRef::Inline(b""));
-            let version = KeyVersion { created, modified, version: revision, value, lease: None, chain };
+            let (create_revision, mod_revision, value) =
+                (Revision(1), Revision(revision), StoredValueRef::Inline(b""));
+            let version =
+                KeyVersion { create_revision, mod_revision, version: revision, value, lease: None, chain };
             chain = history.push((b"key", version), Revision(revision + 1), false);
         }
         for at in 1..newest {
@@ -277,8 +286,8 @@ mod tests {
                 visits.set(visits.get() + 1);
                 old.end_revision > Revision(at)
             };
-            let (found, _) = history.seek(chain, is_later);
-            assert_eq!(found.unwrap().version.modified, Revision(at));
+            let (found, _) = history.seek_back_while(chain, is_later);
+            assert_eq!(found.unwrap().version.mod_revision, Revision(at));
             assert!(visits.get() <= 60, "{} versions visited for revision {at}", visits.get());
         }
     }

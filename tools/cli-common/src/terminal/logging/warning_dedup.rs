@@ -67,14 +67,14 @@ impl<S: Subscriber> Layer<S> for DedupLayer {
         SUMMARY_THREAD
             .call_once(|| drop(thread::Builder::new().name("sequor-repeats".to_owned()).spawn(summary_loop)));
         // Each broker of `sequor dev` has its own span.
-        let span = context.current_span().id().map(tracing::Id::into_u64);
-        let mut warning = Warning { span, ..Warning::default() };
+        let span_id = context.current_span().id().map(tracing::Id::into_u64);
+        let mut warning = Warning { span_id, ..Warning::default() };
         event.record(&mut warning);
-        tracker().is_new(warning, Instant::now())
+        lock_repeat_tracker().should_log(warning, Instant::now())
     }
 }
 
-fn tracker() -> MutexGuard<'static, RepeatTracker> {
+fn lock_repeat_tracker() -> MutexGuard<'static, RepeatTracker> {
     TRACKER.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -91,7 +91,7 @@ pub(crate) fn flush_summaries() {
 }
 
 fn log_summaries(now: Instant) {
-    let due = tracker().take_due(now);
+    let due = lock_repeat_tracker().take_due(now);
     for (Warning { message, fields, .. }, times) in due {
         tracing::warn!(times, "repeated in the last minute: {message}{fields}");
     }
@@ -99,7 +99,7 @@ fn log_summaries(now: Instant) {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Warning {
-    span: Option<u64>,
+    span_id: Option<u64>,
     message: String,
     fields: String,
 }
@@ -121,7 +121,7 @@ struct RepeatTracker(BTreeMap<Warning, (Instant, u64)>);
 
 impl RepeatTracker {
     /// Returns whether the warning should be logged. If not, counts it as a suppressed repeat.
-    fn is_new(&mut self, mut warning: Warning, now: Instant) -> bool {
+    fn should_log(&mut self, mut warning: Warning, now: Instant) -> bool {
         if self.0.len() >= WARNINGS_MAX && !self.0.contains_key(&warning) {
             warning.fields.clear();
         }
@@ -158,15 +158,15 @@ mod tests {
     fn warning_is_logged_immediately_then_summarized_once_a_minute() {
         let warning = |message: &str| Warning { message: message.to_owned(), ..Warning::default() };
         let (mut seen, start) = (RepeatTracker::default(), Instant::now());
-        let new = ["a", "a", "b", "a"].map(|message| seen.is_new(warning(message), start));
+        let new = ["a", "a", "b", "a"].map(|message| seen.should_log(warning(message), start));
         assert_eq!(new, [true, false, true, false]);
         assert_eq!(seen.take_due(start + SUPPRESS_INTERVAL / 2), []);
         assert_eq!(seen.take_due(start + SUPPRESS_INTERVAL), [(warning("a"), 2)]);
-        assert!(!seen.is_new(warning("a"), start + SUPPRESS_INTERVAL), "the warning is still repeating");
+        assert!(!seen.should_log(warning("a"), start + SUPPRESS_INTERVAL), "the warning is still repeating");
         assert_eq!(seen.take_due(start + 2 * SUPPRESS_INTERVAL), [(warning("a"), 1)]);
         assert_eq!(seen.take_due(start + 3 * SUPPRESS_INTERVAL), []);
         assert!(
-            seen.is_new(warning("a"), start + 3 * SUPPRESS_INTERVAL),
+            seen.should_log(warning("a"), start + 3 * SUPPRESS_INTERVAL),
             "the warning had stopped repeating"
         );
     }

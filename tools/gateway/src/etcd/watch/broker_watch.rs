@@ -65,13 +65,13 @@ pub(super) struct BrokerWatch {
     kv: Kv,
     watcher: Watcher,
     /// The events that have been read and not yet returned.
-    pending: EventBatch,
+    pending_events: EventBatch,
 }
 
 impl BrokerWatch {
     pub(super) async fn start(kv: &Kv, request: WatchQuery) -> Result<Self> {
         let watcher = kv.watch(request).await.or_status()?;
-        Ok(Self { kv: kv.clone(), watcher, pending: EventBatch::default() })
+        Ok(Self { kv: kv.clone(), watcher, pending_events: EventBatch::default() })
     }
 
     /// Waits for the next events or progress. Returns `None` if the next revision has been compacted.
@@ -82,15 +82,16 @@ impl BrokerWatch {
                 WatchEvent::Changed(mut changed) => {
                     fill_previous_value(&self.kv, &mut changed).await?;
                     let (revision, event) = (changed.current.modified, to_event(changed));
-                    let is_next = self.pending.events.last().is_some_and(|last| last.revision() < revision);
+                    let is_next =
+                        self.pending_events.events.last().is_some_and(|last| last.revision() < revision);
                     let is_full = bytes >= RESPONSE_BYTES && is_next;
                     bytes += event.encoded_len();
-                    self.pending.events.push(Arc::new(event));
+                    self.pending_events.events.push(Arc::new(event));
                     if is_full {
-                        return Ok(Some(self.pending.take_until(Revision(revision.0 - 1))));
+                        return Ok(Some(self.pending_events.take_until(Revision(revision.0 - 1))));
                     }
                 }
-                WatchEvent::Progress(revision) => return Ok(Some(self.pending.take_until(revision))),
+                WatchEvent::Progress(revision) => return Ok(Some(self.pending_events.take_until(revision))),
                 WatchEvent::Reset => return Ok(None),
             }
         }

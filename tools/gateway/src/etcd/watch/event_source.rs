@@ -31,15 +31,15 @@ enum FeedState {
 pub(super) struct EventSource {
     ctx: CallContext,
     keys: KeyRange,
-    previous: bool,
+    wants_previous_values: bool,
     feed: FeedState,
     catch_up: Option<Box<BrokerWatch>>,
     /// Whether the watch has been detached from a feed.
-    is_resumed: bool,
+    was_detached_from_feed: bool,
     /// All events up to this revision have been read.
     revision: Revision,
     /// The revision that the stream waits for. The source reports when it gets there, even without events.
-    awaited: watch::Receiver<Revision>,
+    awaited_revision: watch::Receiver<Revision>,
 }
 
 impl EventSource {
@@ -49,16 +49,25 @@ impl EventSource {
         ctx: CallContext,
         keys: KeyRange,
         from: Option<Revision>,
-        previous: bool,
-        awaited: watch::Receiver<Revision>,
+        wants_previous_values: bool,
+        awaited_revision: watch::Receiver<Revision>,
     ) -> Result<(Self, Revision)> {
         WatchQuery::new(keys.clone()).check().map_err(|rejection| rejection_to_status(&rejection))?;
-        let subscription = FeedSubscription::start(&ctx, &keys, previous).await?;
-        let current = subscription.as_ref().map_or_else(|| ctx.known_revision(), |it| it.after);
+        let subscription = FeedSubscription::start(&ctx, &keys, wants_previous_values).await?;
+        let current = subscription.as_ref().map_or_else(|| ctx.known_revision(), |it| it.start_after);
         let revision = from.map_or(current, |from| Revision(from.0 - 1));
         let feed = subscription.map_or(FeedState::Unavailable, FeedState::Subscribed);
         Ok((
-            Self { ctx, keys, previous, feed, catch_up: None, is_resumed: false, revision, awaited },
+            Self {
+                ctx,
+                keys,
+                wants_previous_values,
+                feed,
+                catch_up: None,
+                was_detached_from_feed: false,
+                revision,
+                awaited_revision,
+            },
             current,
         ))
     }
@@ -80,22 +89,23 @@ impl EventSource {
         loop {
             // The rarely needed futures are boxed, so that an idle watch needs little memory.
             match &self.feed {
-                FeedState::Subscribed(subscription) if subscription.after <= self.revision => {
+                FeedState::Subscribed(subscription) if subscription.start_after <= self.revision => {
                     self.catch_up = None;
-                    let awaited = Some(*self.awaited.borrow_and_update()).filter(|it| *it > self.revision);
-                    let Delivery { batch, is_last } = tokio::select! {
+                    let awaited =
+                        Some(*self.awaited_revision.borrow_and_update()).filter(|it| *it > self.revision);
+                    let Delivery { batch, is_detached_from_feed } = tokio::select! {
                         delivery = subscription.recv(awaited) => delivery?,
-                        Ok(()) = self.awaited.changed() => continue,
+                        Ok(()) = self.awaited_revision.changed() => continue,
                     };
-                    if is_last {
-                        (self.feed, self.is_resumed) = (FeedState::Detached, true);
+                    if is_detached_from_feed {
+                        (self.feed, self.was_detached_from_feed) = (FeedState::Detached, true);
                     }
                     return Ok(Some(batch));
                 }
                 FeedState::Subscribed(_) | FeedState::Unavailable => return Box::pin(self.catch_up()).await,
                 FeedState::Detached => {
                     let subscription =
-                        Box::pin(FeedSubscription::start(&self.ctx, &self.keys, self.previous));
+                        Box::pin(FeedSubscription::start(&self.ctx, &self.keys, self.wants_previous_values));
                     self.feed = subscription.await?.map_or(FeedState::Unavailable, FeedState::Subscribed);
                 }
             }
@@ -106,7 +116,8 @@ impl EventSource {
     async fn catch_up(&mut self) -> Result<Option<EventBatch>> {
         // The log does not contain previous values. A resumed watch replays it nevertheless, because the revision of an
         // idle feed is up to a second old, and a compaction since then must not cancel a watch that has missed nothing.
-        let (previous, replay_from_log) = (self.previous, !self.previous || self.is_resumed);
+        let (previous, replay_from_log) =
+            (self.wants_previous_values, !self.wants_previous_values || self.was_detached_from_feed);
         let watch = match &mut self.catch_up {
             Some(watch) => watch,
             none => {

@@ -38,9 +38,9 @@ pub(super) type SubscriberId = u64;
 struct Feed {
     keys: KeyRange,
     /// The prefix that encloses `keys`.
-    prefix: Bytes,
+    enclosing_prefix: Bytes,
     /// All events up to this revision have been dispatched.
-    revision: Revision,
+    dispatched_revision: Revision,
     subscribers: PrefixIndex,
     /// The subscribers that wait for a revision after `revision`, even if it brings no event for them.
     awaiting_progress: BTreeSet<SubscriberId>,
@@ -81,7 +81,7 @@ pub(super) struct NewFeed {
     pub(super) id: FeedId,
     pub(super) keys: KeyRange,
     /// The feed starts after this revision.
-    pub(super) after: Revision,
+    pub(super) start_after: Revision,
     pub(super) progress_requests: watch::Receiver<()>,
 }
 
@@ -90,7 +90,7 @@ pub(super) struct NewFeed {
 pub(super) struct Delivery {
     pub(super) batch: EventBatch,
     /// Whether the subscriber has been detached from its feed, and must subscribe again for later events.
-    pub(super) is_last: bool,
+    pub(super) is_detached_from_feed: bool,
 }
 
 /// Returns whether a feed of `outer` has all events of `inner`, which may be empty.
@@ -117,7 +117,7 @@ impl FeedRegistry {
     /// Returns the narrowest feed that covers `keys`.
     pub(super) fn find_feed(&self, keys: &KeyRange) -> Option<FeedId> {
         let covering = self.feeds.iter().filter(|(_, feed)| covers(&feed.keys, keys));
-        covering.max_by_key(|(_, feed)| feed.prefix.len()).map(|(id, _)| *id)
+        covering.max_by_key(|(_, feed)| feed.enclosing_prefix.len()).map(|(id, _)| *id)
     }
 
     /// Returns the longest prefix of `keys` that has enough feeds to merge them. Feeds without a common prefix are
@@ -125,15 +125,15 @@ impl FeedRegistry {
     pub(super) fn prefix_to_merge(&self, keys: &KeyRange) -> Option<Bytes> {
         let (prefix, is_full) = (enclosing_prefix(keys), self.feeds.len() == FEEDS_MAX);
         let mut lengths: Vec<_> =
-            self.feeds.values().map(|feed| common_prefix_len(&prefix, &feed.prefix)).collect();
+            self.feeds.values().map(|feed| common_prefix_len(&prefix, &feed.enclosing_prefix)).collect();
         lengths.sort_unstable();
         let others = if is_full { 1 } else { MERGED_FEEDS_MIN - 1 };
         let length = lengths[lengths.len().checked_sub(others)?];
         (length > 0 || is_full).then(|| prefix.slice(..length))
     }
 
-    /// Adds a feed that starts after the revision `after`. Returns `None` if there are too many feeds.
-    pub(super) fn add_feed(&mut self, keys: KeyRange, after: Revision) -> Option<NewFeed> {
+    /// Adds a feed that starts after the revision `start_after`. Returns `None` if there are too many feeds.
+    pub(super) fn add_feed(&mut self, keys: KeyRange, start_after: Revision) -> Option<NewFeed> {
         if self.feeds.len() == FEEDS_MAX {
             return None;
         }
@@ -141,28 +141,29 @@ impl FeedRegistry {
         let (sender, progress_requests) = watch::channel(());
         let feed = Feed {
             keys: keys.clone(),
-            prefix: enclosing_prefix(&keys),
-            revision: after,
+            enclosing_prefix: enclosing_prefix(&keys),
+            dispatched_revision: start_after,
             subscribers: PrefixIndex::default(),
             awaiting_progress: BTreeSet::new(),
             progress_requests: sender,
         };
         self.feeds.insert(self.last_id, feed);
-        Some(NewFeed { id: self.last_id, keys, after, progress_requests })
+        Some(NewFeed { id: self.last_id, keys, start_after, progress_requests })
     }
 
     /// Like [`FeedRegistry::add_feed`], for a feed that replaces all feeds within `prefix`. It starts early enough for
     /// all their subscribers.
     pub(super) fn merge_feeds(&mut self, prefix: &Bytes, after: Revision) -> Option<NewFeed> {
-        let (merged, others): (BTreeMap<_, _>, _) =
-            mem::take(&mut self.feeds).into_iter().partition(|(_, feed)| feed.prefix.starts_with(prefix));
+        let (merged, others): (BTreeMap<_, _>, _) = mem::take(&mut self.feeds)
+            .into_iter()
+            .partition(|(_, feed)| feed.enclosing_prefix.starts_with(prefix));
         self.feeds = others;
-        let after = merged.values().map(|feed| feed.revision).fold(after, Revision::min);
+        let after = merged.values().map(|feed| feed.dispatched_revision).fold(after, Revision::min);
         let new = self.add_feed(KeyRange::prefix(prefix.clone()), after)?;
         for feed in merged.into_values() {
             for id in feed.subscribers.into_ids() {
                 let mut subscriber = self.subscribers.remove(&id).expect("an indexed subscriber exists");
-                subscriber.detach(feed.revision);
+                subscriber.detach(feed.dispatched_revision);
                 self.attach(new.id, id, subscriber);
             }
         }
@@ -178,7 +179,7 @@ impl FeedRegistry {
         after: Revision,
     ) -> (SubscriberId, Revision) {
         self.last_id += 1;
-        let (id, revision) = (self.last_id, after.max(self.feeds[&feed].revision));
+        let (id, revision) = (self.last_id, after.max(self.feeds[&feed].dispatched_revision));
         let queue = EventBatch { events: Vec::new(), revision };
         self.attach(
             feed,
@@ -190,7 +191,7 @@ impl FeedRegistry {
 
     fn attach(&mut self, feed_id: FeedId, id: SubscriberId, subscriber: Subscriber) {
         let feed = self.feeds.get_mut(&feed_id).expect("the caller has just found or added the feed");
-        assert!(feed.revision <= subscriber.queue.revision, "the subscriber would miss events");
+        assert!(feed.dispatched_revision <= subscriber.queue.revision, "the subscriber would miss events");
         feed.subscribers.insert(&subscriber.keys, id);
         self.subscribers.insert(id, Subscriber { feed: Some(feed_id), ..subscriber });
     }
@@ -205,11 +206,11 @@ impl FeedRegistry {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
         let Some(feed_id) = subscriber.feed else { return };
         let feed = self.feeds.get_mut(&feed_id).expect("the feed of an attached subscriber exists");
-        subscriber.detach(feed.revision);
+        subscriber.detach(feed.dispatched_revision);
         feed.subscribers.remove(&subscriber.keys, id);
         feed.awaiting_progress.remove(&id);
         if feed.subscribers.prefix_count() < WATCHED_PREFIXES_MIN
-            && !feed.subscribers.has_prefix(&feed.prefix)
+            && !feed.subscribers.has_prefix(&feed.enclosing_prefix)
         {
             self.close_feed(feed_id, None);
         }
@@ -221,7 +222,7 @@ impl FeedRegistry {
         for id in feed.subscribers.into_ids() {
             let subscriber = self.subscribers.get_mut(&id).expect("an indexed subscriber exists");
             subscriber.error = error.cloned();
-            subscriber.detach(feed.revision);
+            subscriber.detach(feed.dispatched_revision);
         }
     }
 
@@ -231,7 +232,7 @@ impl FeedRegistry {
         let mut matches: BTreeMap<SubscriberId, (Vec<Arc<Event>>, usize)> = BTreeMap::new();
         for event in &batch.events {
             let size = size_of::<Event>() + event.encoded_len();
-            for id in feed.subscribers.candidates(event.key()) {
+            for id in feed.subscribers.ids_under_prefixes_of(event.key()) {
                 let Subscriber { keys, queue, .. } = &self.subscribers[&id];
                 if event.revision() > queue.revision && keys.contains(event.key()) {
                     let (events, bytes) = matches.entry(id).or_default();
@@ -247,7 +248,7 @@ impl FeedRegistry {
             }
         }
         let Some(feed) = self.feeds.get_mut(&id) else { return };
-        feed.revision = feed.revision.max(batch.revision);
+        feed.dispatched_revision = feed.dispatched_revision.max(batch.revision);
         for id in mem::take(&mut feed.awaiting_progress) {
             matches.entry(id).or_default();
         }
@@ -261,13 +262,16 @@ impl FeedRegistry {
     }
 
     /// Returns the revision of a feed, if a subscriber waits for a later one.
-    pub(super) fn lagging_revision(&self, id: FeedId) -> Option<Revision> {
-        self.feeds.get(&id).filter(|feed| !feed.awaiting_progress.is_empty()).map(|feed| feed.revision)
+    pub(super) fn feed_revision_if_lagging(&self, id: FeedId) -> Option<Revision> {
+        self.feeds
+            .get(&id)
+            .filter(|feed| !feed.awaiting_progress.is_empty())
+            .map(|feed| feed.dispatched_revision)
     }
 
     /// Takes a subscriber's queued events. Without any, waits until the subscriber is detached or has reached the
     /// revision `awaited`.
-    pub(super) fn poll(
+    pub(super) fn poll_delivery(
         &mut self,
         id: SubscriberId,
         awaited: Option<Revision>,
@@ -275,8 +279,9 @@ impl FeedRegistry {
     ) -> Poll<Result<Delivery>> {
         let subscriber = self.subscribers.get_mut(&id).expect("a subscriber exists until it unsubscribes");
         let feed = subscriber.feed.and_then(|id| self.feeds.get_mut(&id));
-        let revision = subscriber.queue.revision.max(feed.as_ref().map_or(Revision(0), |feed| feed.revision));
-        let is_last = feed.is_none() && subscriber.error.is_none();
+        let revision =
+            subscriber.queue.revision.max(feed.as_ref().map_or(Revision(0), |feed| feed.dispatched_revision));
+        let is_detached_from_feed = feed.is_none() && subscriber.error.is_none();
         if subscriber.queue.events.is_empty() {
             if let Some(error) = &subscriber.error {
                 return Poll::Ready(Err(error.clone()));
@@ -291,7 +296,7 @@ impl FeedRegistry {
         }
         subscriber.queued_bytes = 0;
         let batch = EventBatch { events: mem::take(&mut subscriber.queue.events), revision };
-        Poll::Ready(Ok(Delivery { batch, is_last }))
+        Poll::Ready(Ok(Delivery { batch, is_detached_from_feed }))
     }
 }
 
@@ -316,7 +321,7 @@ mod tests {
         registry.subscribe(registry.find_feed(&keys).unwrap(), keys, Revision(after)).0
     }
 
-    fn puts(key: &'static str, revisions: &[u64], value_bytes: usize) -> EventBatch {
+    fn put_event_batch(key: &'static str, revisions: &[u64], value_bytes: usize) -> EventBatch {
         let put = |revision: &u64| {
             let (mod_revision, value) = (revision.cast_signed(), vec![0; value_bytes].into());
             let kv = KeyValue { key: key.into(), mod_revision, value, ..KeyValue::default() };
@@ -329,16 +334,20 @@ mod tests {
     }
 
     /// Returns the revisions of the queued events, the revision reached, and whether the subscriber is detached.
-    fn take(registry: &mut FeedRegistry, id: SubscriberId) -> (Vec<u64>, u64, bool) {
-        let Poll::Ready(Ok(Delivery { batch, is_last })) =
-            registry.poll(id, Some(Revision(0)), Waker::noop())
+    fn take_delivery(registry: &mut FeedRegistry, id: SubscriberId) -> (Vec<u64>, u64, bool) {
+        let Poll::Ready(Ok(Delivery { batch, is_detached_from_feed })) =
+            registry.poll_delivery(id, Some(Revision(0)), Waker::noop())
         else {
             panic!("every subscriber has reached revision 0");
         };
-        (batch.events.iter().map(|event| event.revision().0).collect(), batch.revision.0, is_last)
+        (
+            batch.events.iter().map(|event| event.revision().0).collect(),
+            batch.revision.0,
+            is_detached_from_feed,
+        )
     }
 
-    fn ranges(registry: &FeedRegistry) -> Vec<KeyRange> {
+    fn feed_ranges(registry: &FeedRegistry) -> Vec<KeyRange> {
         registry.feeds.values().map(|feed| feed.keys.clone()).collect()
     }
 
@@ -349,14 +358,14 @@ mod tests {
         let ids: Vec<_> = (0..8000)
             .map(|at| watch(&mut registry, &mut started, KeyRange::one(format!("w/{at:04}")), 1))
             .collect();
-        assert_eq!(ranges(&registry), [KeyRange::one("other"), KeyRange::prefix("w/")]);
+        assert_eq!(feed_ranges(&registry), [KeyRange::one("other"), KeyRange::prefix("w/")]);
         assert!(started.len() <= 3 * MERGED_FEEDS_MIN, "{}", started.len());
 
-        registry.dispatch(started.last().unwrap().id, &puts("w/0001", &[5], 0));
+        registry.dispatch(started.last().unwrap().id, &put_event_batch("w/0001", &[5], 0));
         ids[2..].iter().for_each(|id| registry.unsubscribe(*id));
-        assert_eq!(ranges(&registry), [KeyRange::one("other")]);
-        assert_eq!(take(&mut registry, ids[0]), (vec![], 5, true));
-        assert_eq!(take(&mut registry, ids[1]), (vec![5], 5, true));
+        assert_eq!(feed_ranges(&registry), [KeyRange::one("other")]);
+        assert_eq!(take_delivery(&mut registry, ids[0]), (vec![], 5, true));
+        assert_eq!(take_delivery(&mut registry, ids[1]), (vec![5], 5, true));
     }
 
     #[test]
@@ -368,23 +377,23 @@ mod tests {
         assert_eq!(registry.feeds.len(), FEEDS_MAX);
         assert!(registry.add_feed(KeyRange::one("z"), Revision(1)).is_none());
         watch(&mut registry, &mut started, KeyRange::one("z"), 1);
-        assert_eq!(ranges(&registry), [KeyRange::all()]);
+        assert_eq!(feed_ranges(&registry), [KeyRange::all()]);
     }
 
     #[test]
     fn merging_feeds_at_different_revisions_neither_skips_nor_repeats_events() {
         let (mut registry, mut started) = <(FeedRegistry, Vec<_>)>::default();
         let ahead = watch(&mut registry, &mut started, KeyRange::one("a/1"), 1);
-        registry.dispatch(started[0].id, &puts("a/1", &[2, 3], 0));
+        registry.dispatch(started[0].id, &put_event_batch("a/1", &[2, 3], 0));
         let behind = registry.add_feed(KeyRange::prefix("a/1"), Revision(1)).unwrap();
         let (behind, _) = registry.subscribe(behind.id, KeyRange::prefix("a/1"), Revision(1));
 
         let merged = registry.merge_feeds(&"a/".into(), Revision(9)).unwrap();
-        assert_eq!(merged.after, Revision(1));
-        registry.dispatch(started[0].id, &puts("a/1", &[4], 0));
-        registry.dispatch(merged.id, &puts("a/1", &[2, 3, 4], 0));
+        assert_eq!(merged.start_after, Revision(1));
+        registry.dispatch(started[0].id, &put_event_batch("a/1", &[4], 0));
+        registry.dispatch(merged.id, &put_event_batch("a/1", &[2, 3, 4], 0));
         for id in [ahead, behind] {
-            assert_eq!(take(&mut registry, id), (vec![2, 3, 4], 4, false));
+            assert_eq!(take_delivery(&mut registry, id), (vec![2, 3, 4], 4, false));
         }
     }
 
@@ -393,9 +402,9 @@ mod tests {
         let (mut registry, mut started) = <(FeedRegistry, Vec<_>)>::default();
         let [slow, fast] = [(); 2].map(|()| watch(&mut registry, &mut started, KeyRange::one("a"), 1));
         for revision in 2..10 {
-            registry.dispatch(started[0].id, &puts("a", &[revision], QUEUE_BYTES_MAX / 2));
-            assert_eq!(take(&mut registry, fast), (vec![revision], revision, false));
+            registry.dispatch(started[0].id, &put_event_batch("a", &[revision], QUEUE_BYTES_MAX / 2));
+            assert_eq!(take_delivery(&mut registry, fast), (vec![revision], revision, false));
         }
-        assert_eq!(take(&mut registry, slow), (vec![2, 3], 3, true));
+        assert_eq!(take_delivery(&mut registry, slow), (vec![2, 3], 3, true));
     }
 }

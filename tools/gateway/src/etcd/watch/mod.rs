@@ -47,9 +47,9 @@ use self::{broker_watch::EventBatch, event_source::EventSource};
 use super::{
     CallContext,
     codec::EtcdMessageStream,
-    errors::{Result, StatusResultExt as _, compacted},
+    errors::{Result, StatusResultExt as _, revision_compacted},
     messages::{WatchCreateRequest, WatchRequest, WatchResponse},
-    range::{self, keys},
+    range::{self, to_key_range},
 };
 
 /// The watch ID in a response that does not belong to a single watch.
@@ -107,7 +107,7 @@ struct WatchState {
 
 impl WatchState {
     /// Returns whether the watch has not reached its start revision.
-    fn is_future(&self) -> bool {
+    fn is_before_start_revision(&self) -> bool {
         self.sent_revision.0.cast_signed() < self.request.start_revision
     }
 }
@@ -118,12 +118,12 @@ type SourceRead = (i64, EventSource, Result<Option<EventBatch>>);
 /// Progress requests that have not been responded to yet.
 struct PendingProgressRequests {
     revision: Revision,
-    requests: usize,
+    request_count: usize,
     /// The watches that have not sent all events up to `revision`.
-    lagging: BTreeSet<i64>,
+    lagging_watch_ids: BTreeSet<i64>,
     /// The watches that have read past `revision`, with their unsent events. They are paused until the progress
     /// response is sent.
-    paused: BTreeMap<i64, (EventSource, EventBatch)>,
+    paused_watches: BTreeMap<i64, (EventSource, EventBatch)>,
 }
 
 struct WatchStream {
@@ -179,7 +179,7 @@ impl WatchStream {
     }
 
     fn empty_response(&self, watch_id: i64, revision: Revision) -> WatchResponse {
-        WatchResponse { header: self.ctx.header(revision), watch_id, ..WatchResponse::default() }
+        WatchResponse { header: self.ctx.response_header(revision), watch_id, ..WatchResponse::default() }
     }
 
     async fn handle_request(&mut self, request: WatchRequest) -> Result<()> {
@@ -212,7 +212,7 @@ impl WatchStream {
 
     async fn create(&mut self, request: WatchCreateRequest) -> Result<WatchResponse> {
         if request.start_revision < 0 {
-            return Err(compacted());
+            return Err(revision_compacted());
         }
         if !matches!(request.range_end[..], [] | [0]) && request.range_end <= request.key {
             return Err(Status::unknown("mvcc: watcher range is empty"));
@@ -231,8 +231,8 @@ impl WatchStream {
         let _permit = self.ctx.watches.acquire()?;
         let (source, current) = EventSource::start(
             self.ctx.clone(),
-            keys(&request.key, &request.range_end),
-            range::revision(request.start_revision),
+            to_key_range(&request.key, &request.range_end),
+            range::to_optional_revision(request.start_revision),
             request.prev_kv,
             self.awaited_revision.subscribe(),
         )
@@ -271,8 +271,8 @@ impl WatchStream {
         let state = self.watches.remove(&id)?;
         state.abort.abort();
         if let Some(progress) = &mut self.progress {
-            progress.lagging.remove(&id);
-            progress.paused.remove(&id);
+            progress.lagging_watch_ids.remove(&id);
+            progress.paused_watches.remove(&id);
         }
         Some(state.sent_revision)
     }
@@ -305,7 +305,7 @@ impl WatchStream {
         (state.sent_revision, state.is_idle) =
             (state.sent_revision.max(until), state.is_idle && events.is_empty());
         let size_limit = if state.request.fragment { RESPONSE_BYTES } else { usize::MAX };
-        if mem::take(&mut state.is_notification_due) && state.is_idle && !state.is_future() {
+        if mem::take(&mut state.is_notification_due) && state.is_idle && !state.is_before_start_revision() {
             let revision = state.sent_revision;
             self.send(self.empty_response(id, revision)).await?;
         }
@@ -317,9 +317,9 @@ impl WatchStream {
             self.send(WatchResponse { events, fragment, ..self.empty_response(id, until) }).await?;
         }
         if let Some(progress) = self.progress.as_mut().filter(|progress| progress.revision == until) {
-            progress.lagging.remove(&id);
+            progress.lagging_watch_ids.remove(&id);
             if until < batch.revision {
-                progress.paused.insert(id, (source, batch));
+                progress.paused_watches.insert(id, (source, batch));
                 return Ok(());
             }
         }
@@ -331,7 +331,7 @@ impl WatchStream {
     async fn add_to_pending_progress(&mut self, id: i64) -> Result<()> {
         let Some(progress) = &mut self.progress else { return Ok(()) };
         match self.watches[&id].sent_revision.cmp(&progress.revision) {
-            Ordering::Less => _ = progress.lagging.insert(id),
+            Ordering::Less => _ = progress.lagging_watch_ids.insert(id),
             Ordering::Equal => {}
             Ordering::Greater => self.request_progress().await?,
         }
@@ -342,29 +342,35 @@ impl WatchStream {
     async fn request_progress(&mut self) -> Result<()> {
         let new_requests = mem::take(&mut self.queued_progress_requests);
         let revision = self.ctx.kv.revision().await.or_status()?.0;
-        let (requests, paused) =
-            self.progress.take().map(|pending| (pending.requests, pending.paused)).unwrap_or_default();
+        let (requests, paused) = self
+            .progress
+            .take()
+            .map(|pending| (pending.request_count, pending.paused_watches))
+            .unwrap_or_default();
         // As in etcd, no response is sent if there is no watch, or while a watch waits for a future revision.
         if !self.watches.is_empty() && self.watches.values().all(|state| state.sent_revision <= revision) {
             let lagging = self.watches.iter().filter(|(_, state)| state.sent_revision < revision);
             self.progress = Some(PendingProgressRequests {
                 revision,
-                requests: requests + new_requests,
-                lagging: lagging.map(|(id, _)| *id).collect(),
-                paused: BTreeMap::new(),
+                request_count: requests + new_requests,
+                lagging_watch_ids: lagging.map(|(id, _)| *id).collect(),
+                paused_watches: BTreeMap::new(),
             });
-            self.await_revision(revision);
+            self.set_awaited_revision(revision);
         }
-        self.resume(paused).await
+        self.resume_paused_watches(paused).await
     }
 
-    fn await_revision(&self, revision: Revision) {
+    fn set_awaited_revision(&self, revision: Revision) {
         if *self.awaited_revision.borrow() < revision {
             self.awaited_revision.send_replace(revision);
         }
     }
 
-    async fn resume(&mut self, paused: BTreeMap<i64, (EventSource, EventBatch)>) -> Result<()> {
+    async fn resume_paused_watches(
+        &mut self,
+        paused: BTreeMap<i64, (EventSource, EventBatch)>,
+    ) -> Result<()> {
         for (id, (source, batch)) in paused {
             self.send_events(id, source, batch).await?;
         }
@@ -372,15 +378,15 @@ impl WatchStream {
     }
 
     async fn send_progress_if_ready(&mut self) -> Result<()> {
-        let Some(PendingProgressRequests { revision, requests, paused, .. }) =
-            self.progress.take_if(|pending| pending.lagging.is_empty())
+        let Some(PendingProgressRequests { revision, request_count, paused_watches, .. }) =
+            self.progress.take_if(|pending| pending.lagging_watch_ids.is_empty())
         else {
             return Ok(());
         };
-        for _ in 0..requests {
+        for _ in 0..request_count {
             self.send(self.empty_response(NO_WATCH, revision)).await?;
         }
-        self.resume(paused).await
+        self.resume_paused_watches(paused_watches).await
     }
 
     /// Notifies the idle watches that have asked for it. An idle watch does not follow the revision of its feed, so a
@@ -390,12 +396,12 @@ impl WatchStream {
         for (id, state) in self.watches.iter_mut().filter(|(_, state)| state.request.progress_notify) {
             let was_idle = mem::replace(&mut state.is_idle, true);
             state.is_notification_due = was_idle && state.sent_revision < known;
-            if was_idle && !state.is_notification_due && !state.is_future() {
+            if was_idle && !state.is_notification_due && !state.is_before_start_revision() {
                 up_to_date.push((*id, state.sent_revision));
             }
         }
         if self.watches.values().any(|state| state.is_notification_due) {
-            self.await_revision(known);
+            self.set_awaited_revision(known);
         }
         for (id, revision) in up_to_date {
             self.send(self.empty_response(id, revision)).await?;

@@ -56,7 +56,7 @@ impl PrefixIndex {
     }
 
     /// Returns the IDs that are stored under `key` or any of its prefixes.
-    pub(super) fn candidates(&self, key: &[u8]) -> impl Iterator<Item = u64> {
+    pub(super) fn ids_under_prefixes_of(&self, key: &[u8]) -> impl Iterator<Item = u64> {
         entries_at_prefixes(&self.0, key).flat_map(|(_, ids)| ids).copied()
     }
 }
@@ -76,7 +76,7 @@ mod tests {
         let mut index = PrefixIndex::default();
         iter::zip(&ranges, 0..).for_each(|(range, id)| index.insert(range, id));
         for key in keys.into_iter().chain(["0", "a/11", "a/3", "c"]).map(str::as_bytes) {
-            let found: Vec<_> = index.candidates(key).collect();
+            let found: Vec<_> = index.ids_under_prefixes_of(key).collect();
             for (range, id) in iter::zip(&ranges, 0..) {
                 let times = found.iter().filter(|found| **found == id).count();
                 assert_eq!(times, usize::from(key.starts_with(&enclosing_prefix(range))), "{range:?}");

@@ -46,7 +46,7 @@ pub(super) struct FeedSubscription {
     registry: SharedRegistry,
     id: SubscriberId,
     /// The subscription has the events after this revision.
-    pub(super) after: Revision,
+    pub(super) start_after: Revision,
 }
 
 impl FeedSubscription {
@@ -60,10 +60,10 @@ impl FeedSubscription {
         let (mut readable, mut may_merge) = (None, true);
         loop {
             let unchecked = {
-                let (mut registry, after) = (shared.lock(), ctx.known_revision());
+                let (mut registry, start_after) = (shared.lock(), ctx.known_revision());
                 let subscribe = |registry: &mut FeedRegistry, feed| {
-                    let (id, after) = registry.subscribe(feed, keys.clone(), after);
-                    Self { registry: shared.clone(), id, after }
+                    let (id, start_after) = registry.subscribe(feed, keys.clone(), start_after);
+                    Self { registry: shared.clone(), id, start_after }
                 };
                 if let Some(feed) = registry.find_feed(keys) {
                     return Ok(Some(subscribe(&mut registry, feed)));
@@ -72,8 +72,8 @@ impl FeedSubscription {
                 let range = prefix.clone().map_or_else(|| keys.clone(), KeyRange::prefix);
                 if readable.as_ref().is_some_and(|readable| covers(readable, &range)) {
                     let feed = match prefix {
-                        Some(prefix) => registry.merge_feeds(&prefix, after),
-                        None => registry.add_feed(range, after),
+                        Some(prefix) => registry.merge_feeds(&prefix, start_after),
+                        None => registry.add_feed(range, start_after),
                     };
                     return Ok(feed.map(|feed| {
                         let subscription = subscribe(&mut registry, feed.id);
@@ -101,7 +101,7 @@ impl FeedSubscription {
 
     /// Waits for events, or until the subscription has reached the revision `awaited`. Cancel safe.
     pub(super) async fn recv(&self, awaited: Option<Revision>) -> Result<Delivery> {
-        poll_fn(|context| self.registry.lock().poll(self.id, awaited, context.waker())).await
+        poll_fn(|context| self.registry.lock().poll_delivery(self.id, awaited, context.waker())).await
     }
 }
 
@@ -121,12 +121,12 @@ struct FeedTask {
 
 impl FeedTask {
     fn spawn(ctx: CallContext, registry: SharedRegistry, feed: NewFeed, previous: bool) {
-        let NewFeed { id, keys, after, progress_requests } = feed;
+        let NewFeed { id, keys, start_after, progress_requests } = feed;
         let task = Self { ctx, registry, id, keys };
         tokio::spawn(async move {
             let mut closed = progress_requests.clone();
             let result = tokio::select! {
-                result = task.dispatch_events(after, previous) => result,
+                result = task.dispatch_events(start_after, previous) => result,
                 () = task.serve_progress_requests(progress_requests) => return,
                 () = async { while closed.changed().await.is_ok() {} } => return,
             };
@@ -136,7 +136,7 @@ impl FeedTask {
         });
     }
 
-    fn request(&self, after: Revision, previous: bool) -> WatchQuery {
+    fn watch_request(&self, after: Revision, previous: bool) -> WatchQuery {
         // The log does not contain previous values.
         let request = WatchQuery::new(self.keys.clone()).since(after.plus(1));
         WatchQuery { previous, replay_from_log: !previous, ..request }
@@ -144,7 +144,7 @@ impl FeedTask {
 
     /// Dispatches events until the next revision has been compacted.
     async fn dispatch_events(&self, after: Revision, previous: bool) -> Result<()> {
-        let mut watch = BrokerWatch::start(&self.ctx.kv, self.request(after, previous)).await?;
+        let mut watch = BrokerWatch::start(&self.ctx.kv, self.watch_request(after, previous)).await?;
         while let Some(batch) = watch.read().await? {
             self.ctx.observe_revision(batch.revision);
             self.registry.lock().dispatch(self.id, &batch);
@@ -158,9 +158,9 @@ impl FeedTask {
         while requests.changed().await.is_ok() {
             sleep(PROBE_DELAY).await;
             requests.mark_unchanged();
-            let Some(after) = self.registry.lock().lagging_revision(self.id) else { continue };
+            let Some(after) = self.registry.lock().feed_revision_if_lagging(self.id) else { continue };
             if let Some(_permit) = self.ctx.watches.try_acquire_many(1)
-                && let Ok(mut probe) = self.ctx.kv.watch(self.request(after, false)).await
+                && let Ok(mut probe) = self.ctx.kv.watch(self.watch_request(after, false)).await
                 && let Ok(WatchEvent::Progress(revision)) = probe.recv().await
             {
                 self.registry.lock().dispatch(self.id, &EventBatch { events: Vec::new(), revision });

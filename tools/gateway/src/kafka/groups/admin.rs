@@ -21,7 +21,7 @@ use sequor_client::{
 
 use super::{
     authorize,
-    coordinator::{StoredGroup, is_unchanged, stored_groups},
+    coordinator::{StoredGroup, group_unchanged_compare, stored_groups},
     group::{Group, GroupSummary},
     group_id::GroupId,
     member::MemberSummary,
@@ -30,7 +30,7 @@ use super::{
 use crate::kafka::{
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result},
-    gateways::responsible_for,
+    gateways::responsible_gateway,
 };
 
 pub(in crate::kafka) async fn list(
@@ -41,22 +41,23 @@ pub(in crate::kafka) async fn list(
         let states = &request.states_filter;
         states.is_empty() || states.iter().any(|state| state.eq_ignore_ascii_case(&group.group_state))
     };
-    let groups = own_groups(connection).await.map_err(KafkaError::for_group);
+    let groups = coordinated_groups(connection).await.map_err(KafkaError::into_coordinator_error);
     let response = ListGroupsResponse::default().with_error_code(groups.error_code());
     response.with_groups(groups.into_iter().flatten().filter(is_wanted).collect())
 }
 
 /// Returns the groups that this gateway coordinates and that the user may see. Clients ask every gateway.
-async fn own_groups(connection: &Connection) -> Result<Vec<ListedGroup>> {
+async fn coordinated_groups(connection: &Connection) -> Result<Vec<ListedGroup>> {
     let (server, permissions) = (&connection.server, connection.permissions().await?);
-    let (kv, live) = (&server.users.gateway.kv, server.gateways.subscribe().borrow().clone());
+    let (kv, live) = (&server.users.gateway_user.kv, server.gateways.subscribe().borrow().clone());
     let with_members: BTreeSet<_> = stored_groups(kv).await?.into_iter().collect();
-    let lags = kv.client().lags_within(GroupId::all_keys(kinds::GROUP_OFFSET)).await?;
-    let with_offsets = lags.iter().filter_map(|lag| Some(GroupId::split(&lag.group.name)?.0)).collect();
+    let lags = kv.client().groups().lags_within(GroupId::keys_of_all_groups(kinds::GROUP_OFFSET)).await?;
+    let with_offsets =
+        lags.iter().filter_map(|lag| Some(GroupId::split_group_and_topic(&lag.group.name)?.0)).collect();
     let mut listed = Vec::new();
     for id in with_members.union(&with_offsets) {
         let is_visible = permissions.allows(&AclRule::ReadState) || permissions.allows(&id.acl_rule());
-        if is_visible && *responsible_for(id.as_str(), &live) == server.gateways.own {
+        if is_visible && *responsible_gateway(id.as_str(), &live) == server.gateways.own_address {
             let group = if with_members.contains(id) {
                 StoredGroup::load(kv, id).await?.group
             } else {
@@ -85,7 +86,7 @@ pub(in crate::kafka) async fn describe(
     };
     let mut groups = Vec::new();
     for name in request.groups {
-        let summary = summarize(connection, &name).await.map_err(KafkaError::for_group);
+        let summary = summarize_group(connection, &name).await.map_err(KafkaError::into_coordinator_error);
         let described = DescribedGroup::default().with_group_id(name).with_error_code(summary.error_code());
         groups.push(match summary {
             Ok(Some(GroupSummary { state, protocol_type, protocol, members })) => described
@@ -101,12 +102,12 @@ pub(in crate::kafka) async fn describe(
 }
 
 /// Returns `None` if the group has neither members nor offsets.
-async fn summarize(connection: &Connection, name: &str) -> Result<Option<GroupSummary>> {
+async fn summarize_group(connection: &Connection, name: &str) -> Result<Option<GroupSummary>> {
     let (id, permissions) = (GroupId::new(name)?, connection.permissions().await?);
     if !permissions.allows(&AclRule::ReadState) {
         permissions.require(&id.acl_rule())?;
     }
-    let (summary, _) = connection.server.coordinator.update(&id, |group| group.summary()).await?;
+    let (summary, _) = connection.server.coordinator.update_group(&id, |group| group.summary()).await?;
     let exists = !summary.members.is_empty()
         || !offset_store::read_offsets(&connection.user.kv, &id).await?.is_empty();
     Ok(exists.then_some(summary))
@@ -118,7 +119,7 @@ pub(in crate::kafka) async fn delete(
 ) -> DeleteGroupsResponse {
     let mut results = Vec::new();
     for name in request.groups_names {
-        let deleted = delete_group(connection, &name).await.map_err(KafkaError::for_group);
+        let deleted = delete_group(connection, &name).await.map_err(KafkaError::into_coordinator_error);
         results
             .push(DeletableGroupResult::default().with_group_id(name).with_error_code(deleted.error_code()));
     }
@@ -127,16 +128,18 @@ pub(in crate::kafka) async fn delete(
 
 async fn delete_group(connection: &Connection, name: &str) -> Result<()> {
     let ((id, _), kv) = (authorize(connection, name).await?, &connection.user.kv);
-    let (is_empty, revision) = connection.server.coordinator.update(&id, |group| group.is_empty()).await?;
+    let (is_empty, revision) =
+        connection.server.coordinator.update_group(&id, |group| group.is_empty()).await?;
     if !is_empty {
         return Err(ResponseError::NonEmptyGroup.into());
     }
     if offset_store::read_offsets(kv, &id).await?.is_empty() {
         return Err(ResponseError::GroupIdNotFound.into());
     }
-    let deletions = OWNED_KINDS.map(|kind| Op::delete(id.topic_keys(kind)));
-    let transaction =
-        deletions.into_iter().fold(Transaction::new().when(is_unchanged(&id, revision)), Transaction::then);
+    let deletions = OWNED_KINDS.map(|kind| Op::delete(id.keys_of_all_topics(kind)));
+    let transaction = deletions
+        .into_iter()
+        .fold(Transaction::new().when(group_unchanged_compare(&id, revision)), Transaction::then);
     kv.transact(transaction)
         .await?
         .failed_compare

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Returns the topics of each member, given the topics that each subscribes to and those that it has now.
 ///
 /// Each topic goes to one of its subscribers, and none of those has two topics fewer than the owner.
-pub(super) fn assign(members: &[(BTreeSet<&String>, &BTreeSet<String>)]) -> Vec<BTreeSet<String>> {
+pub(super) fn assign_topics(members: &[(BTreeSet<&String>, &BTreeSet<String>)]) -> Vec<BTreeSet<String>> {
     let mut subscribers: BTreeMap<&String, Vec<usize>> = BTreeMap::new();
     let (mut owners, mut loads) = (BTreeMap::new(), vec![0_usize; members.len()]);
     for (member, (subscribed, current)) in members.iter().enumerate() {
@@ -42,19 +42,19 @@ mod tests {
     use super::*;
 
     /// Each topic is one letter.
-    fn assigned<const N: usize>(members: [(&str, &str); N]) -> Vec<String> {
+    fn assign_letter_topics<const N: usize>(members: [(&str, &str); N]) -> Vec<String> {
         let topics = |letters: &str| letters.chars().map(String::from).collect::<BTreeSet<_>>();
         let members = members.map(|(subscribed, current)| (topics(subscribed), topics(current)));
         let members: Vec<_> =
             members.iter().map(|(subscribed, current)| (subscribed.iter().collect(), current)).collect();
-        assign(&members).into_iter().map(String::from_iter).collect()
+        assign_topics(&members).into_iter().map(String::from_iter).collect()
     }
 
     #[test]
     fn topics_move_only_to_even_out_the_members() {
-        assert_eq!(assigned([("a", ""), ("a", "a")]), ["", "a"]);
-        assert_eq!(assigned([("abcd", "abcd"), ("abcd", "")]), ["cd", "ab"]);
-        assert_eq!(assigned([("abcd", "ab"), ("abcd", "")]), ["ab", "cd"]);
-        assert_eq!(assigned([("abc", "abc"), ("c", ""), ("", "x")]), ["ab", "c", ""]);
+        assert_eq!(assign_letter_topics([("a", ""), ("a", "a")]), ["", "a"]);
+        assert_eq!(assign_letter_topics([("abcd", "abcd"), ("abcd", "")]), ["cd", "ab"]);
+        assert_eq!(assign_letter_topics([("abcd", "ab"), ("abcd", "")]), ["ab", "cd"]);
+        assert_eq!(assign_letter_topics([("abc", "abc"), ("c", ""), ("", "x")]), ["ab", "c", ""]);
     }
 }

@@ -74,7 +74,7 @@ impl ClassicGroup {
     }
 
     /// Returns Kafka's name of the group's state.
-    pub(super) fn state(&self) -> &'static str {
+    pub(super) fn state_name(&self) -> &'static str {
         match self.phase {
             _ if self.is_empty() => "Empty",
             Phase::Joining => "PreparingRebalance",
@@ -89,7 +89,7 @@ impl ClassicGroup {
             session: member.session.clone(),
             metadata: member.metadata(&self.protocol).cloned().unwrap_or_default(),
             assignment: member.assignment.clone(),
-            owned: member.owned.clone(),
+            owned_topics: member.owned.clone(),
         };
         self.members.iter().map(summarize).collect()
     }
@@ -97,11 +97,11 @@ impl ClassicGroup {
     pub(super) fn join(&mut self, join: &Join) -> Poll<Result<Joined>> {
         let (id, instance_id, now) =
             (&join.member_id, join.session.instance_id.as_deref(), join.session.last_contact.at);
-        if !join.is_new {
+        if !join.is_new_member {
             self.check_member(id, instance_id)?;
         }
         // A new static member replaces the one with its instance id.
-        let previous_id = self.static_member(instance_id).unwrap_or(id).clone();
+        let previous_id = self.static_member_id(instance_id).unwrap_or(id).clone();
         let others =
             || self.members.iter().filter(|(other, _)| **other != previous_id).map(|(_, member)| member);
         let is_common = |(name, _): &(String, Bytes)| others().all(|other| other.metadata(name).is_some());
@@ -119,15 +119,15 @@ impl ClassicGroup {
         let (session, protocols) = (join.session.clone(), join.protocols.clone());
         let member = Member { session, protocols, assignment, owned, is_waiting: false };
         let keeps_generation = previous.is_some_and(|previous| match self.phase {
-            Phase::Stable if join.is_new => previous.subscriptions() == member.subscriptions(),
+            Phase::Stable if join.is_new_member => previous.subscriptions() == member.subscriptions(),
             Phase::Stable if *id == self.leader => false,
-            _ => !join.is_new && previous.protocols == member.protocols,
+            _ => !join.is_new_member && previous.protocols == member.protocols,
         });
         self.members.insert(id.clone(), member);
         self.protocol_type.clone_from(&join.protocol_type);
-        if keeps_generation && join.is_new {
+        if keeps_generation && join.is_new_member {
             // The response names the old leader, so that a restarted leader does not compute an assignment.
-            let joined = self.joined(id);
+            let joined = self.join_result(id);
             if self.leader == previous_id {
                 self.leader.clone_from(id);
             }
@@ -141,7 +141,7 @@ impl ClassicGroup {
             self.members.entry(id.clone()).and_modify(|member| member.is_waiting = true);
             self.complete_join_if_ready(now);
         }
-        if self.phase == Phase::Joining { Poll::Pending } else { Poll::Ready(Ok(self.joined(id))) }
+        if self.phase == Phase::Joining { Poll::Pending } else { Poll::Ready(Ok(self.join_result(id))) }
     }
 
     /// Returns the caller's assignment. `assignments` are those that the caller has computed, if it is the leader.
@@ -160,7 +160,7 @@ impl ClassicGroup {
                     decode_assignment(&member.assignment).filter(|_| self.protocol_type == PROTOCOL_TYPE);
                 member.owned = owned.unwrap_or_default();
             }
-            self.enter(Phase::Stable, now);
+            self.enter_phase(Phase::Stable, now);
         }
         let member = self.members.get_mut(caller.member_id).expect("the caller is a member");
         member.is_waiting = self.phase == Phase::Syncing;
@@ -168,13 +168,13 @@ impl ClassicGroup {
     }
 
     pub(super) fn heartbeat(&mut self, caller: Caller<'_>, contact: Contact) -> Result<()> {
-        self.current_member(caller)?.session.last_contact = contact;
+        self.member_in_generation(caller)?.session.last_contact = contact;
         if self.phase == Phase::Joining { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
     }
 
     /// Removes a member. An administrator names a static member by its instance id alone.
     pub(super) fn leave(&mut self, member_id: &str, instance_id: Option<&str>, now: Instant) -> Result<()> {
-        let by_instance = self.static_member(instance_id).filter(|_| member_id.is_empty());
+        let by_instance = self.static_member_id(instance_id).filter(|_| member_id.is_empty());
         let id = by_instance.map_or(member_id, String::as_str).to_owned();
         self.check_member(&id, instance_id)?;
         self.remove_members(now, |other, _| other == id);
@@ -184,7 +184,7 @@ impl ClassicGroup {
     /// Checks that the caller may commit an offset of a topic. A member may still commit a topic that it has just given
     /// up, until another member owns it.
     pub(super) fn check_commit(&mut self, caller: Caller<'_>, topic: &str, now: Instant) -> Result<()> {
-        let member = self.current_member(caller)?;
+        let member = self.member_in_generation(caller)?;
         member.session.last_contact.at = now;
         let is_owner = member.owned.contains(topic);
         match self.phase {
@@ -197,7 +197,7 @@ impl ClassicGroup {
     }
 
     /// Removes the members that are gone, and those that hold up a rebalance for longer than its timeout.
-    pub(super) fn expire(&mut self, now: Instant) {
+    pub(super) fn expire_members(&mut self, now: Instant) {
         let timeout = self.members.values().map(|it| it.session.rebalance_timeout).max().unwrap_or_default();
         let is_overdue = now.saturating_duration_since(*self.phase_started.get_or_insert(now)) > timeout;
         let is_overdue = is_overdue && self.phase != Phase::Stable;
@@ -216,7 +216,7 @@ impl ClassicGroup {
         }
     }
 
-    fn static_member(&self, instance_id: Option<&str>) -> Option<&String> {
+    fn static_member_id(&self, instance_id: Option<&str>) -> Option<&String> {
         let instance_id = instance_id?;
         self.members
             .iter()
@@ -225,7 +225,7 @@ impl ClassicGroup {
     }
 
     fn check_member(&self, member_id: &str, instance_id: Option<&str>) -> Result<()> {
-        match self.static_member(instance_id) {
+        match self.static_member_id(instance_id) {
             Some(current) if current != member_id => Err(ResponseError::FencedInstanceId),
             None if instance_id.is_some() => Err(ResponseError::UnknownMemberId),
             _ if self.members.contains_key(member_id) => Ok(()),
@@ -233,7 +233,7 @@ impl ClassicGroup {
         }
     }
 
-    fn current_member(&mut self, caller: Caller<'_>) -> Result<&mut Member> {
+    fn member_in_generation(&mut self, caller: Caller<'_>) -> Result<&mut Member> {
         self.check_member(caller.member_id, caller.instance_id)?;
         let member = self.members.get_mut(caller.member_id).filter(|_| caller.generation == self.generation);
         member.ok_or(ResponseError::IllegalGeneration)
@@ -241,7 +241,7 @@ impl ClassicGroup {
 
     fn start_rebalance(&mut self, now: Instant) {
         if self.phase != Phase::Joining {
-            self.enter(Phase::Joining, now);
+            self.enter_phase(Phase::Joining, now);
         }
     }
 
@@ -251,7 +251,7 @@ impl ClassicGroup {
         }
         let Some((id, leader)) = self.members.get_key_value(&self.leader).or(self.members.first_key_value())
         else {
-            return self.enter(Phase::Stable, now);
+            return self.enter_phase(Phase::Stable, now);
         };
         let is_common = |name: &&String| self.members.values().all(|member| member.metadata(name).is_some());
         let protocol = leader.protocols.iter().map(|(name, _)| name).find(is_common);
@@ -259,22 +259,22 @@ impl ClassicGroup {
             protocol.expect("a member joins only with a protocol that all others support").clone();
         self.leader = id.clone();
         self.generation += 1;
-        self.enter(Phase::Syncing, now);
+        self.enter_phase(Phase::Syncing, now);
     }
 
-    fn enter(&mut self, phase: Phase, now: Instant) {
+    fn enter_phase(&mut self, phase: Phase, now: Instant) {
         (self.phase, self.phase_started, self.has_changed) = (phase, Some(now), true);
         for member in self.members.values_mut().filter(|member| member.is_waiting) {
             (member.is_waiting, member.session.last_contact.at) = (false, now);
         }
     }
 
-    fn joined(&self, member_id: &str) -> Joined {
+    fn join_result(&self, member_id: &str) -> Joined {
         let members = if member_id == self.leader { self.members() } else { Vec::new() };
         Joined {
             generation: self.generation,
             protocol: self.protocol.clone(),
-            leader: self.leader.clone(),
+            leader_member_id: self.leader.clone(),
             members: members.into_iter().map(|it| (it.id, it.session.instance_id, it.metadata)).collect(),
         }
     }
@@ -302,7 +302,7 @@ mod tests {
     }
 
     /// Returns a stable group whose only member is `a`.
-    fn group_of(first: &MemberSession) -> ClassicGroup {
+    fn single_member_group(first: &MemberSession) -> ClassicGroup {
         let mut group = ClassicGroup::default();
         assert_eq!(generation(group.join(&join("a", first.clone()))), Poll::Ready(1));
         assign(&mut group, "a", first.last_contact.clone());
@@ -311,8 +311,8 @@ mod tests {
 
     #[test]
     fn a_topic_changes_hands_after_all_members_have_joined_again() {
-        let (mut group, now) = (group_of(&session(None, None)), Instant::now());
-        let rejoin = |id| Join { is_new: false, ..join(id, session(None, None)) };
+        let (mut group, now) = (single_member_group(&session(None, None)), Instant::now());
+        let rejoin = |id| Join { is_new_member: false, ..join(id, session(None, None)) };
         assert!(group.join(&join("b", session(None, None))).is_pending());
         assert_eq!(
             group.heartbeat(caller("a", 1), Contact::default()),
@@ -333,56 +333,56 @@ mod tests {
     #[test]
     fn a_dynamic_member_is_gone_with_the_connection_of_its_latest_heartbeat() {
         let ((of_join, first), (of_heartbeat, second)) = (Liveness::channel(), Liveness::channel());
-        let mut group = group_of(&session(None, Some(first)));
+        let mut group = single_member_group(&session(None, Some(first)));
         group.heartbeat(caller("a", 1), Contact { connection: Some(second), ..Contact::default() }).unwrap();
         drop(of_join);
-        group.expire(Instant::now());
-        assert_eq!(group.state(), "Stable");
+        group.expire_members(Instant::now());
+        assert_eq!(group.state_name(), "Stable");
         drop(of_heartbeat);
-        group.expire(Instant::now());
-        assert_eq!(group.state(), "Empty");
+        group.expire_members(Instant::now());
+        assert_eq!(group.state_name(), "Empty");
     }
 
     #[test]
     fn a_static_member_restarts_without_a_rebalance_and_fences_its_predecessor() {
-        let mut group = group_of(&session(Some("pod"), Some(Liveness::channel().1)));
-        group.expire(Instant::now() + SESSION_TIMEOUT - MOMENT);
+        let mut group = single_member_group(&session(Some("pod"), Some(Liveness::channel().1)));
+        group.expire_members(Instant::now() + SESSION_TIMEOUT - MOMENT);
         assert_eq!(generation(group.join(&join("b", session(Some("pod"), None)))), Poll::Ready(1));
-        assert!(group.members()[0].owned.contains("orders"));
+        assert!(group.members()[0].owned_topics.contains("orders"));
         let old = Caller { instance_id: Some("pod"), ..caller("a", 1) };
         assert_eq!(group.heartbeat(old, Contact::default()), Err(ResponseError::FencedInstanceId));
-        group.expire(Instant::now() + SESSION_TIMEOUT + MOMENT);
+        group.expire_members(Instant::now() + SESSION_TIMEOUT + MOMENT);
         assert!(group.is_empty());
     }
 
     #[test]
     fn a_member_that_does_not_join_again_is_removed_after_the_rebalance_timeout() {
-        let mut group = group_of(&session(None, None));
+        let mut group = single_member_group(&session(None, None));
         assert!(group.join(&join("b", session(None, None))).is_pending());
-        group.expire(Instant::now() + REBALANCE_TIMEOUT - MOMENT);
-        assert_eq!(group.state(), "PreparingRebalance");
-        group.expire(Instant::now() + REBALANCE_TIMEOUT + MOMENT);
-        assert_eq!((group.state(), &*group.leader), ("CompletingRebalance", "b"));
+        group.expire_members(Instant::now() + REBALANCE_TIMEOUT - MOMENT);
+        assert_eq!(group.state_name(), "PreparingRebalance");
+        group.expire_members(Instant::now() + REBALANCE_TIMEOUT + MOMENT);
+        assert_eq!((group.state_name(), &*group.leader), ("CompletingRebalance", "b"));
     }
 
     #[test]
     fn a_new_coordinator_waits_longer_for_a_static_member_than_for_a_dynamic_one() {
         for (instance_id, state) in [(None, "Empty"), (Some("pod"), "Stable")] {
-            let stored = postcard::to_stdvec(&group_of(&session(instance_id, None))).unwrap();
+            let stored = postcard::to_stdvec(&single_member_group(&session(instance_id, None))).unwrap();
             let mut group: ClassicGroup = postcard::from_bytes(&stored).unwrap();
-            group.expire(Instant::now() + 5 * MOMENT);
-            assert_eq!(group.state(), "Stable");
-            group.expire(Instant::now() + 15 * MOMENT);
-            assert_eq!(group.state(), state);
+            group.expire_members(Instant::now() + 5 * MOMENT);
+            assert_eq!(group.state_name(), "Stable");
+            group.expire_members(Instant::now() + 15 * MOMENT);
+            assert_eq!(group.state_name(), state);
         }
     }
 
     #[test]
     fn a_member_without_a_common_protocol_is_rejected() {
-        let mut group = group_of(&session(None, None));
+        let mut group = single_member_group(&session(None, None));
         let other =
             Join { protocols: vec![("sticky".into(), Bytes::new())], ..join("b", session(None, None)) };
         assert_eq!(group.join(&other), Poll::Ready(Err(ResponseError::InconsistentGroupProtocol)));
-        assert_eq!(group.state(), "Stable");
+        assert_eq!(group.state_name(), "Stable");
     }
 }

@@ -57,7 +57,7 @@ pub(super) struct Heartbeat {
     /// The subscription with the topics that it selects, if it was resolved for this request.
     pub(super) subscription: Option<(Subscription, TopicIds)>,
     /// The ids of the topics that the member owns, if they have changed.
-    pub(super) owned: Option<BTreeSet<u128>>,
+    pub(super) owned_topic_ids: Option<BTreeSet<u128>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -99,7 +99,7 @@ impl Member {
     }
 
     /// Returns the error for a request of this member that is from an earlier epoch.
-    fn stale_epoch(&self) -> ResponseError {
+    fn stale_epoch_error(&self) -> ResponseError {
         if self.is_classic { ResponseError::IllegalGeneration } else { ResponseError::StaleMemberEpoch }
     }
 }
@@ -114,7 +114,7 @@ pub(super) struct ConsumerGroup {
     pub(super) has_changed: bool,
 }
 
-fn without_ids(topics: BTreeSet<String>) -> TopicIds {
+fn topics_without_ids(topics: BTreeSet<String>) -> TopicIds {
     topics.into_iter().map(|topic| (topic, 0)).collect()
 }
 
@@ -124,14 +124,14 @@ impl ConsumerGroup {
         let convert = |it: MemberSummary| {
             let subscription =
                 decode_subscription(&it.metadata).filter(|_| classic.protocol_type == PROTOCOL_TYPE)?;
-            let (epoch, owned) = (classic.generation, without_ids(it.owned.clone()));
-            let (subscribed, assigned) = (without_ids(subscription.topics), owned.clone());
+            let (epoch, owned) = (classic.generation, topics_without_ids(it.owned_topics.clone()));
+            let (subscribed, assigned) = (topics_without_ids(subscription.topics), owned.clone());
             Some((
                 it.id,
                 Member {
                     epoch,
                     subscribed,
-                    target: it.owned,
+                    target: it.owned_topics,
                     assigned,
                     owned,
                     ..Member::new(it.session, true)
@@ -147,7 +147,7 @@ impl ConsumerGroup {
     }
 
     /// Returns the closest of Kafka's names for the state of a classic group.
-    pub(super) fn state(&self) -> &'static str {
+    pub(super) fn state_name(&self) -> &'static str {
         let has_converged = |member: &Member| member.owned.keys().eq(&member.target);
         if self.members.values().all(has_converged) { "Stable" } else { "CompletingRebalance" }
     }
@@ -158,7 +158,7 @@ impl ConsumerGroup {
             session: member.session.clone(),
             metadata: encode_subscription(member.subscribed.keys()),
             assignment: encode_assignment(member.assigned.keys()),
-            owned: member.owned.keys().cloned().collect(),
+            owned_topics: member.owned.keys().cloned().collect(),
         };
         self.members.iter().map(summarize).collect()
     }
@@ -172,10 +172,10 @@ impl ConsumerGroup {
 
     /// Returns the member's epoch and its assignment.
     pub(super) fn heartbeat(&mut self, request: Heartbeat) -> Result<(i32, TopicIds)> {
-        let Heartbeat { member_id: id, epoch, session, subscription, owned } = request;
+        let Heartbeat { member_id: id, epoch, session, subscription, owned_topic_ids } = request;
         let contact = session.last_contact.clone();
         if epoch == JOIN_EPOCH {
-            self.add(&id, &session, false)?;
+            self.add_member(&id, &session, false)?;
         }
         let member = self.members.get_mut(&id).ok_or(ResponseError::UnknownMemberId)?;
         if epoch == STATIC_LEAVE_EPOCH && member.session.instance_id.is_some() {
@@ -189,7 +189,7 @@ impl ConsumerGroup {
         if member.epoch == STATIC_LEAVE_EPOCH || ![member.epoch, member.previous_epoch].contains(&epoch) {
             return Err(ResponseError::FencedMemberEpoch);
         }
-        if let Some(reported) = owned {
+        if let Some(reported) = owned_topic_ids {
             let before = member.owned.len();
             member.owned.retain(|topic, id| reported.contains(id) || member.assigned.contains_key(topic));
             self.has_changed |= member.owned.len() < before;
@@ -201,7 +201,7 @@ impl ConsumerGroup {
             (member.subscription, member.resolved_at) = (subscription, Some(now));
             self.subscribe(&id, topics);
         }
-        let member = self.reconcile(&id);
+        let member = self.reconcile_assignment(&id);
         Ok((member.epoch, member.assigned.clone()))
     }
 
@@ -211,26 +211,31 @@ impl ConsumerGroup {
         let (protocol, subscription) = preferred
             .and_then(|(name, metadata)| Some((name.clone(), decode_subscription(metadata)?)))
             .ok_or(ResponseError::InconsistentGroupProtocol)?;
-        if join.is_new {
-            self.add(&join.member_id, &join.session, true)?;
+        if join.is_new_member {
+            self.add_member(&join.member_id, &join.session, true)?;
         }
         let member = self.members.get_mut(&join.member_id).ok_or(ResponseError::UnknownMemberId)?;
         member.session = join.session.clone();
-        member.owned.retain(|topic, _| subscription.owned.contains(topic));
-        member.assigned.retain(|topic, _| subscription.owned.contains(topic));
+        member.owned.retain(|topic, _| subscription.owned_topics.contains(topic));
+        member.assigned.retain(|topic, _| subscription.owned_topics.contains(topic));
         self.has_changed = true;
-        self.subscribe(&join.member_id, without_ids(subscription.topics));
-        Ok(Joined { generation: self.reconcile(&join.member_id).epoch, protocol, ..Joined::default() })
+        self.subscribe(&join.member_id, topics_without_ids(subscription.topics));
+        Ok(Joined {
+            generation: self.reconcile_assignment(&join.member_id).epoch,
+            protocol,
+            ..Joined::default()
+        })
     }
 
     pub(super) fn sync_classic(&mut self, caller: Caller<'_>, contact: Contact) -> Result<Bytes> {
-        Ok(encode_assignment(self.touch_classic(caller, contact)?.assigned.keys()))
+        Ok(encode_assignment(self.record_classic_contact(caller, contact)?.assigned.keys()))
     }
 
     /// Handles `Heartbeat`. The member is told to join again whenever its assignment has to change.
     pub(super) fn heartbeat_classic(&mut self, caller: Caller<'_>, contact: Contact) -> Result<()> {
-        self.touch_classic(caller, contact)?;
-        match self.available(caller.member_id).keys().eq(self.members[caller.member_id].owned.keys()) {
+        self.record_classic_contact(caller, contact)?;
+        match self.assignable_topics(caller.member_id).keys().eq(self.members[caller.member_id].owned.keys())
+        {
             true => Ok(()),
             false => Err(ResponseError::RebalanceInProgress),
         }
@@ -256,11 +261,11 @@ impl ConsumerGroup {
                     && !self.members.values().any(|it| it.owned.contains_key(topic))
             }
         };
-        is_allowed.then_some(()).ok_or(member.stale_epoch())
+        is_allowed.then_some(()).ok_or(member.stale_epoch_error())
     }
 
     /// Removes the members that are gone, and those that keep a revoked topic for longer than their rebalance timeout.
-    pub(super) fn expire(&mut self, now: Instant) {
+    pub(super) fn expire_members(&mut self, now: Instant) {
         for member in self.members.values_mut() {
             let is_revoking = member.owned.keys().any(|topic| !member.target.contains(topic));
             member.revoking_since = is_revoking.then(|| member.revoking_since.unwrap_or(now));
@@ -272,7 +277,7 @@ impl ConsumerGroup {
     }
 
     /// Adds a member. It inherits the target of a previous member with its id, or with its instance id.
-    fn add(&mut self, id: &str, session: &MemberSession, is_classic: bool) -> Result<()> {
+    fn add_member(&mut self, id: &str, session: &MemberSession, is_classic: bool) -> Result<()> {
         let is_previous = |(other, it): &(&String, &Member)| {
             *other == id || session.instance_id.is_some() && it.session.instance_id == session.instance_id
         };
@@ -297,7 +302,7 @@ impl ConsumerGroup {
         Ok(())
     }
 
-    fn touch_classic(&mut self, caller: Caller<'_>, contact: Contact) -> Result<&Member> {
+    fn record_classic_contact(&mut self, caller: Caller<'_>, contact: Contact) -> Result<&Member> {
         let member = self.members.get_mut(caller.member_id).ok_or(ResponseError::UnknownMemberId)?;
         member.session.last_contact = contact;
         if caller.generation == member.epoch { Ok(member) } else { Err(ResponseError::IllegalGeneration) }
@@ -306,7 +311,7 @@ impl ConsumerGroup {
     fn subscribe(&mut self, id: &str, topics: TopicIds) {
         if let Some(member) = self.members.get_mut(id).filter(|member| member.subscribed != topics) {
             member.subscribed = topics;
-            self.update_targets();
+            self.update_target_assignments();
         }
     }
 
@@ -316,22 +321,22 @@ impl ConsumerGroup {
         self.members.retain(|id, member| !is_gone(id, member));
         let has_removed = self.members.len() < before;
         if has_removed {
-            self.update_targets();
+            self.update_target_assignments();
         }
         has_removed
     }
 
-    fn update_targets(&mut self) {
+    fn update_target_assignments(&mut self) {
         let current: Vec<_> =
             self.members.values().map(|it| (it.subscribed.keys().collect(), &it.target)).collect();
-        for (target, member) in assignor::assign(&current).into_iter().zip(self.members.values_mut()) {
+        for (target, member) in assignor::assign_topics(&current).into_iter().zip(self.members.values_mut()) {
             member.target = target;
         }
         self.has_changed = true;
     }
 
     /// Returns the part of a member's target that no other member owns.
-    fn available(&self, id: &str) -> TopicIds {
+    fn assignable_topics(&self, id: &str) -> TopicIds {
         let member = &self.members[id];
         let is_free = |topic: &String| {
             member.owned.contains_key(topic)
@@ -343,8 +348,8 @@ impl ConsumerGroup {
     }
 
     /// Moves a member's assignment towards its target, in a new epoch.
-    fn reconcile(&mut self, id: &str) -> &Member {
-        let available = self.available(id);
+    fn reconcile_assignment(&mut self, id: &str) -> &Member {
+        let available = self.assignable_topics(id);
         let member = self.members.get_mut(id).expect("the caller is a member");
         if member.assigned != available || member.epoch == JOIN_EPOCH {
             self.epoch += 1;
@@ -369,13 +374,19 @@ mod tests {
             let topics = [("a".to_owned(), 1), ("orders".to_owned(), 2)].into();
             let (session, subscription) =
                 (session(instance_id, None), Some((Subscription::default(), topics)));
-            Self(Heartbeat { member_id: id.into(), epoch: JOIN_EPOCH, session, subscription, owned: None })
+            Self(Heartbeat {
+                member_id: id.into(),
+                epoch: JOIN_EPOCH,
+                session,
+                subscription,
+                owned_topic_ids: None,
+            })
         }
 
         /// Sends a heartbeat, and returns the ids of the assigned topics. The next heartbeat reports those as owned.
         fn heartbeat(&mut self, group: &mut ConsumerGroup) -> Result<Vec<u128>> {
             let (epoch, assigned) = group.heartbeat(self.0.clone())?;
-            (self.0.epoch, self.0.owned) = (epoch, Some(assigned.values().copied().collect()));
+            (self.0.epoch, self.0.owned_topic_ids) = (epoch, Some(assigned.values().copied().collect()));
             Ok(assigned.into_values().collect())
         }
     }
@@ -392,7 +403,7 @@ mod tests {
         assert_eq!(old.heartbeat(&mut group), Ok(vec![2]));
         assert_eq!(new.heartbeat(&mut group), Ok(vec![1]));
         assert_eq!(group.check_commit(caller("x", old.0.epoch), "a"), Err(ResponseError::StaleMemberEpoch));
-        assert_eq!(group.state(), "Stable");
+        assert_eq!(group.state_name(), "Stable");
     }
 
     #[test]
@@ -401,8 +412,8 @@ mod tests {
             (ConsumerGroup::default(), Consumer::new("x", None), Consumer::new("y", None));
         old.heartbeat(&mut group).unwrap();
         new.heartbeat(&mut group).unwrap();
-        group.expire(Instant::now());
-        group.expire(Instant::now() + REBALANCE_TIMEOUT + Duration::from_secs(1));
+        group.expire_members(Instant::now());
+        group.expire_members(Instant::now() + REBALANCE_TIMEOUT + Duration::from_secs(1));
         assert_eq!(new.heartbeat(&mut group), Ok(vec![1, 2]));
         assert_eq!(old.heartbeat(&mut group), Err(ResponseError::UnknownMemberId));
     }

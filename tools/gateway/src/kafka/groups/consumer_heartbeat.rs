@@ -15,7 +15,7 @@ use uuid::Uuid;
 use super::{
     authorize,
     consumer_group::{Heartbeat, JOIN_EPOCH, Subscription, TopicIds},
-    membership::{new_member_id, session},
+    membership::{new_member_id, new_member_session},
 };
 use crate::kafka::{
     connection::Connection,
@@ -41,7 +41,7 @@ pub(in crate::kafka) async fn heartbeat(
 ) -> ConsumerGroupHeartbeatResponse {
     let member_id =
         if request.member_id.is_empty() { new_member_id(client_id) } else { request.member_id.to_string() };
-    let handled = handle(connection, &request, &member_id, client_id).await;
+    let handled = apply_heartbeat(connection, &request, &member_id, client_id).await;
     let response = ConsumerGroupHeartbeatResponse::default()
         .with_error_code(handled.error_code())
         .with_error_message(handled.error_message());
@@ -59,7 +59,7 @@ pub(in crate::kafka) async fn heartbeat(
         .with_assignment(Some(assignment).filter(|_| needs_assignment && epoch > JOIN_EPOCH))
 }
 
-async fn handle(
+async fn apply_heartbeat(
     connection: &Connection,
     request: &ConsumerGroupHeartbeatRequest,
     member_id: &str,
@@ -74,9 +74,9 @@ async fn handle(
         ));
     }
     let timeouts = (SESSION_TIMEOUT_MS, request.rebalance_timeout_ms);
-    let session = session(connection, client_id, request.instance_id.as_deref(), timeouts);
+    let session = new_member_session(connection, client_id, request.instance_id.as_deref(), timeouts);
     let (known, _) =
-        coordinator.update(&id, |group| group.subscription(member_id, session.last_contact.at)).await?;
+        coordinator.update_group(&id, |group| group.subscription(member_id, session.last_contact.at)).await?;
     let (known, is_due) =
         known.filter(|_| request.member_epoch != JOIN_EPOCH).unwrap_or((Subscription::default(), true));
     let names =
@@ -86,31 +86,37 @@ async fn handle(
         pattern: request.subscribed_topic_regex.as_deref().unwrap_or(&known.pattern).to_owned(),
     };
     let subscription = match request.member_epoch >= JOIN_EPOCH && (is_due || wanted != known) {
-        true => Some((wanted.clone(), resolve(connection, &permissions, &wanted).await?)),
+        true => Some((wanted.clone(), resolve_subscription(connection, &permissions, &wanted).await?)),
         false => None,
     };
-    let owned = request.topic_partitions.as_ref().map(|owned| {
-        owned
+    let owned_topic_ids = request.topic_partitions.as_ref().map(|owned_topic_ids| {
+        owned_topic_ids
             .iter()
             .filter(|topic| !topic.partitions.is_empty())
             .map(|topic| topic.topic_id.as_u128())
             .collect()
     });
-    let heartbeat =
-        Heartbeat { member_id: member_id.into(), epoch: request.member_epoch, session, subscription, owned };
-    Ok(coordinator.update(&id, |group| group.consumer_heartbeat(heartbeat)).await?.0?)
+    let heartbeat = Heartbeat {
+        member_id: member_id.into(),
+        epoch: request.member_epoch,
+        session,
+        subscription,
+        owned_topic_ids,
+    };
+    Ok(coordinator.update_group(&id, |group| group.consumer_heartbeat(heartbeat)).await?.0?)
 }
 
 /// Returns the existing topics that a subscription selects. A pattern selects only topics that the user may read.
-async fn resolve(
+async fn resolve_subscription(
     connection: &Connection,
     permissions: &Permissions,
     subscription: &Subscription,
 ) -> Result<TopicIds> {
-    let (server, unavailable) = (&connection.server, |error| KafkaError::from(error).for_group());
+    let (server, unavailable) =
+        (&connection.server, |error| KafkaError::from(error).into_coordinator_error());
     subscription.names.iter().try_for_each(|name| permissions.require_describe(name))?;
     let names = subscription.names.iter().filter(|name| check_topic_name(name).is_ok());
-    let lookups: Vec<_> = names.map(|name| connection.user.client.topic(name)).collect();
+    let lookups: Vec<_> = names.map(|name| connection.user.client.topics().get(name)).collect();
     let mut topics: Vec<_> =
         try_join_all(lookups).await.map_err(unavailable)?.into_iter().flatten().collect();
     if !subscription.pattern.is_empty() {
@@ -119,7 +125,7 @@ async fn resolve(
             .build();
         let pattern = pattern
             .map_err(|error| KafkaError::new(ResponseError::InvalidRegularExpression, error.to_string()))?;
-        let all = server.users.gateway.client.topics("").await.map_err(unavailable)?.into_iter();
+        let all = server.users.gateway_user.client.topics().list("").await.map_err(unavailable)?.into_iter();
         topics.extend(all.filter(|it| {
             pattern.is_match(&it.name) && permissions.allows_topic(TopicAccess::Read, &it.name)
         }));

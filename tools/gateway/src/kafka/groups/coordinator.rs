@@ -27,7 +27,7 @@ use super::{group::Group, group_id::GroupId};
 use crate::kafka::{
     connection::Liveness,
     error::{KafkaError, Result},
-    gateways::{Gateways, responsible_for},
+    gateways::{Gateways, responsible_gateway},
     stored::{Compressed, GROUP_MEMBERS},
 };
 
@@ -42,7 +42,7 @@ pub(super) struct StoredGroup {
     pub(super) group: Group,
     pub(super) revision: Revision,
     /// The topics that have an owner key.
-    owned: BTreeSet<String>,
+    owned_topics: BTreeSet<String>,
 }
 
 impl StoredGroup {
@@ -50,7 +50,7 @@ impl StoredGroup {
         let Some(item) = kv.get(id.members_key()).await? else { return Ok(Self::default()) };
         let group =
             Compressed::decode(&item)?.decompress().map_err(|kind| DecodeError { key: item.key, kind })?;
-        Ok(Self { owned: owned_topics(&group), group, revision: item.modified })
+        Ok(Self { owned_topics: owned_topics(&group), group, revision: item.modified })
     }
 
     async fn store(&mut self, kv: &Kv, id: &GroupId) -> Result<()> {
@@ -60,39 +60,41 @@ impl StoredGroup {
             true => Op::delete(KeyRange::One(id.members_key())),
             false => Op::put(id.members_key(), Compressed::new(&self.group).encode()),
         };
-        let gained = owned.difference(&self.owned).map(|topic| Op::put(id.owner_key(topic), ""));
-        let lost = self.owned.difference(&owned).map(|topic| Op::delete(KeyRange::One(id.owner_key(topic))));
-        let transaction = Transaction::new().when(is_unchanged(id, self.revision)).then(members);
+        let gained = owned.difference(&self.owned_topics).map(|topic| Op::put(id.owner_key(topic), ""));
+        let lost =
+            self.owned_topics.difference(&owned).map(|topic| Op::delete(KeyRange::One(id.owner_key(topic))));
+        let transaction = Transaction::new().when(group_unchanged_compare(id, self.revision)).then(members);
         let done = kv.transact(gained.chain(lost).fold(transaction, Transaction::then)).await?;
         if done.failed_compare.is_some() {
             return Err(ResponseError::NotCoordinator.into());
         }
-        (self.revision, self.owned) =
+        (self.revision, self.owned_topics) =
             (if self.group.is_empty() { Revision(0) } else { done.revision }, owned);
         Ok(())
     }
 }
 
 fn owned_topics(group: &Group) -> BTreeSet<String> {
-    group.summary().members.into_iter().flat_map(|member| member.owned).collect()
+    group.summary().members.into_iter().flat_map(|member| member.owned_topics).collect()
 }
 
 /// Returns the condition that a group's key still has this revision.
-pub(super) fn is_unchanged(id: &GroupId, revision: Revision) -> Compare {
+pub(super) fn group_unchanged_compare(id: &GroupId, revision: Revision) -> Compare {
     Compare::Modified(KeyRange::One(id.members_key()), CompareOp::Equal, revision)
 }
 
 /// Returns the groups that have members.
 pub(super) async fn stored_groups(kv: &Kv) -> Result<Vec<GroupId>> {
-    let keys = kv.all(RangeQuery::new(GroupId::all_keys(GROUP_MEMBERS)).keys_only()).await?.page.items;
+    let keys =
+        kv.all(RangeQuery::new(GroupId::keys_of_all_groups(GROUP_MEMBERS)).keys_only()).await?.page.items;
     Ok(keys.iter().filter_map(|item| GroupId::from_members_key(&item.key)).collect())
 }
 
 #[derive(Debug, Default)]
 struct Slot {
     /// `None` if the group has to be loaded.
-    stored: sync::Mutex<Option<StoredGroup>>,
-    changed: Notify,
+    cached_group: sync::Mutex<Option<StoredGroup>>,
+    group_changed: Notify,
 }
 
 #[derive(Debug)]
@@ -100,20 +102,20 @@ pub(in crate::kafka) struct Coordinator {
     /// A handle with the gateway's own permissions.
     kv: Kv,
     gateways: Arc<Gateways>,
-    slots: Mutex<HashMap<GroupId, Arc<Slot>>>,
+    group_slots: Mutex<HashMap<GroupId, Arc<Slot>>>,
 }
 
 impl Coordinator {
     pub(in crate::kafka) fn new(kv: Kv, gateways: Arc<Gateways>) -> Self {
-        Self { kv, gateways, slots: Mutex::default() }
+        Self { kv, gateways, group_slots: Mutex::default() }
     }
 
-    fn slots(&self) -> MutexGuard<'_, HashMap<GroupId, Arc<Slot>>> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    fn group_slots(&self) -> MutexGuard<'_, HashMap<GroupId, Arc<Slot>>> {
+        self.group_slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn slot(&self, id: &GroupId) -> Arc<Slot> {
-        Arc::clone(self.slots().entry(id.clone()).or_default())
+    fn group_slot(&self, id: &GroupId) -> Arc<Slot> {
+        Arc::clone(self.group_slots().entry(id.clone()).or_default())
     }
 
     /// Applies `change` to a group, and stores the group if it has changed. Also returns the group's revision.
@@ -121,42 +123,43 @@ impl Coordinator {
     /// # Errors
     /// Returns `NotCoordinator` if another gateway coordinates the group, and `CoordinatorNotAvailable` if the brokers
     /// do not respond.
-    pub(super) async fn update<T>(
+    pub(super) async fn update_group<T>(
         &self,
         id: &GroupId,
         change: impl FnOnce(&mut Group) -> T,
     ) -> Result<(T, Revision)> {
-        let slot = self.slot(id);
-        let mut guard = slot.stored.lock().await;
+        let slot = self.group_slot(id);
+        let mut guard = slot.cached_group.lock().await;
         // After a failure or a cancellation, the slot stays empty, so no member sees a state that is not stored.
         let cached = guard.take();
-        if *responsible_for(id.as_str(), &self.gateways.subscribe().borrow()) != self.gateways.own {
+        if *responsible_gateway(id.as_str(), &self.gateways.subscribe().borrow()) != self.gateways.own_address
+        {
             return Err(ResponseError::NotCoordinator.into());
         }
         let mut stored = match cached {
             Some(stored) => stored,
-            None => StoredGroup::load(&self.kv, id).await.map_err(KafkaError::for_group)?,
+            None => StoredGroup::load(&self.kv, id).await.map_err(KafkaError::into_coordinator_error)?,
         };
-        stored.group.expire(Instant::now());
+        stored.group.expire_members(Instant::now());
         let result = change(&mut stored.group);
-        if stored.group.take_changed() {
-            stored.store(&self.kv, id).await.map_err(KafkaError::for_group)?;
-            slot.changed.notify_waiters();
+        if stored.group.take_dirty_flag() {
+            stored.store(&self.kv, id).await.map_err(KafkaError::into_coordinator_error)?;
+            slot.group_changed.notify_waiters();
         }
         Ok((result, guard.insert(stored).revision))
     }
 
     /// Repeats `attempt` until it is ready, or until the client's connection ends.
-    pub(super) async fn wait<T>(
+    pub(super) async fn poll_group_until_ready<T>(
         &self,
         id: &GroupId,
         connection: &Liveness,
         mut attempt: impl FnMut(&mut Group) -> Poll<Result<T, ResponseError>>,
     ) -> Result<T> {
-        let slot = self.slot(id);
+        let slot = self.group_slot(id);
         while !connection.is_closed() {
-            let changed = slot.changed.notified();
-            if let (Poll::Ready(result), _) = self.update(id, &mut attempt).await? {
+            let changed = slot.group_changed.notified();
+            if let (Poll::Ready(result), _) = self.update_group(id, &mut attempt).await? {
                 return Ok(result?);
             }
             let _elapsed = timeout(WAIT_INTERVAL, changed).await;
@@ -165,8 +168,8 @@ impl Coordinator {
     }
 
     /// Drops the copy of a group if it has this revision, which the brokers have reported as outdated.
-    pub(super) async fn invalidate(&self, id: &GroupId, revision: Revision) {
-        self.slot(id).stored.lock().await.take_if(|stored| stored.revision == revision);
+    pub(super) async fn invalidate_cached_group(&self, id: &GroupId, revision: Revision) {
+        self.group_slot(id).cached_group.lock().await.take_if(|stored| stored.revision == revision);
     }
 
     /// Expires members, and adopts the groups of gateways that are gone. Never returns.
@@ -175,27 +178,28 @@ impl Coordinator {
         let mut needs_adoption = true;
         loop {
             if needs_adoption && let Ok(stored) = stored_groups(&self.kv).await {
-                stored.iter().for_each(|id| drop(self.slot(id)));
+                stored.iter().for_each(|id| drop(self.group_slot(id)));
                 needs_adoption = false;
             }
-            let ids: Vec<_> = self.slots().keys().cloned().collect();
-            join_all(ids.iter().map(|id| self.expire(id))).await;
+            let ids: Vec<_> = self.group_slots().keys().cloned().collect();
+            join_all(ids.iter().map(|id| self.expire_members(id))).await;
             sleep(EXPIRY_INTERVAL).await;
             needs_adoption |= gateways.borrow_and_update().has_changed();
         }
     }
 
     /// Expires the members of a group, and frees its slot if this gateway has nothing to do for it.
-    async fn expire(&self, id: &GroupId) {
-        let is_unneeded = match self.update(id, |group| group.is_empty()).await {
+    async fn expire_members(&self, id: &GroupId) {
+        let is_unneeded = match self.update_group(id, |group| group.is_empty()).await {
             Ok((is_empty, _)) => is_empty,
             Err(error) => error.code == ResponseError::NotCoordinator,
         };
-        let mut slots = self.slots();
+        let mut slots = self.group_slots();
         let is_unused = |slot: &Arc<Slot>| {
             let has_members =
                 |stored: &Option<StoredGroup>| stored.as_ref().is_some_and(|it| !it.group.is_empty());
-            Arc::strong_count(slot) == 1 && slot.stored.try_lock().is_ok_and(|stored| !has_members(&stored))
+            Arc::strong_count(slot) == 1
+                && slot.cached_group.try_lock().is_ok_and(|stored| !has_members(&stored))
         };
         if is_unneeded && slots.get(id).is_some_and(is_unused) {
             slots.remove(id);

@@ -51,7 +51,7 @@ impl Group {
     }
 
     /// Returns whether the state has changed since the last call, and has to be stored.
-    pub(super) fn take_changed(&mut self) -> bool {
+    pub(super) fn take_dirty_flag(&mut self) -> bool {
         let has_changed = match self {
             Self::Classic(group) => take(&mut group.has_changed),
             Self::Consumer(group) => take(&mut group.has_changed),
@@ -65,17 +65,19 @@ impl Group {
     pub(super) fn summary(&self) -> GroupSummary {
         let (state, protocol_type, protocol, members) = match self {
             _ if self.is_empty() => ("Empty", PROTOCOL_TYPE, "", Vec::new()),
-            Self::Classic(group) => (group.state(), &*group.protocol_type, &*group.protocol, group.members()),
-            Self::Consumer(group) => (group.state(), PROTOCOL_TYPE, "uniform", group.members()),
+            Self::Classic(group) => {
+                (group.state_name(), &*group.protocol_type, &*group.protocol, group.members())
+            }
+            Self::Consumer(group) => (group.state_name(), PROTOCOL_TYPE, "uniform", group.members()),
         };
         GroupSummary { state, protocol_type: protocol_type.into(), protocol: protocol.into(), members }
     }
 
     /// Removes the members that are gone.
-    pub(super) fn expire(&mut self, now: Instant) {
+    pub(super) fn expire_members(&mut self, now: Instant) {
         match self {
-            Self::Classic(group) => group.expire(now),
-            Self::Consumer(group) => group.expire(now),
+            Self::Classic(group) => group.expire_members(now),
+            Self::Consumer(group) => group.expire_members(now),
         }
     }
 
@@ -166,7 +168,7 @@ pub(in crate::kafka) fn golden_samples(
             epoch: JOIN_EPOCH,
             session,
             subscription,
-            owned: None,
+            owned_topic_ids: None,
         })
         .unwrap();
 

@@ -40,7 +40,7 @@ impl GroupId {
     }
 
     /// Splits the name of one of sequor's consumer groups into the Kafka group and the topic.
-    pub(super) fn split(name: &str) -> Option<(Self, &str)> {
+    pub(super) fn split_group_and_topic(name: &str) -> Option<(Self, &str)> {
         let (encoded, topic) = name.strip_prefix(PREFIX)?.split_once('/')?;
         Some((Self(format!("{PREFIX}{encoded}")), topic))
     }
@@ -52,7 +52,7 @@ impl GroupId {
     }
 
     /// Returns the keys of this kind of all Kafka groups.
-    pub(super) fn all_keys(kind: KeyKind) -> KeyRange {
+    pub(super) fn keys_of_all_groups(kind: KeyKind) -> KeyRange {
         kind.names_with_prefix(PREFIX)
     }
 
@@ -71,13 +71,13 @@ impl GroupId {
     }
 
     /// Returns the name of sequor's consumer group for a topic.
-    pub(super) fn name_for(&self, topic: &str) -> String {
+    pub(super) fn native_group_name(&self, topic: &str) -> String {
         format!("{}/{topic}", self.0)
     }
 
     /// Returns the group's keys of this kind for all topics.
-    pub(super) fn topic_keys(&self, kind: KeyKind) -> KeyRange {
-        kind.names_with_prefix(&self.name_for(""))
+    pub(super) fn keys_of_all_topics(&self, kind: KeyKind) -> KeyRange {
+        kind.names_with_prefix(&self.native_group_name(""))
     }
 
     pub(super) fn members_key(&self) -> Bytes {
@@ -85,15 +85,15 @@ impl GroupId {
     }
 
     pub(super) fn position_key(&self, topic: &str) -> Bytes {
-        kinds::GROUP_OFFSET.key(&self.name_for(topic))
+        kinds::GROUP_OFFSET.key(&self.native_group_name(topic))
     }
 
     pub(super) fn metadata_key(&self, topic: &str) -> Bytes {
-        STATE.subkey(&self.name_for(topic), "metadata")
+        STATE.subkey(&self.native_group_name(topic), "metadata")
     }
 
     pub(super) fn owner_key(&self, topic: &str) -> Bytes {
-        kinds::GROUP_MEMBER.key(&self.name_for(topic))
+        kinds::GROUP_MEMBER.key(&self.native_group_name(topic))
     }
 }
 
@@ -106,7 +106,10 @@ mod tests {
         for name in ["billing", "a/b", "*", "line\nend", "\0members", "50%", "größe"] {
             let id = GroupId::new(name).unwrap();
             assert_eq!(id.kafka_name(), name);
-            assert_eq!(GroupId::split(&id.name_for("account/42")), Some((id.clone(), "account/42")));
+            assert_eq!(
+                GroupId::split_group_and_topic(&id.native_group_name("account/42")),
+                Some((id.clone(), "account/42"))
+            );
             assert_eq!(GroupId::from_members_key(&id.members_key()), Some(id.clone()));
             assert_eq!(id.acl_rule().to_string().parse(), Ok(id.acl_rule()));
         }

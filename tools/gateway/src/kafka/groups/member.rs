@@ -82,7 +82,7 @@ pub(super) struct MemberSummary {
     pub(super) metadata: Bytes,
     pub(super) assignment: Bytes,
     /// The topics whose partition it owns.
-    pub(super) owned: BTreeSet<String>,
+    pub(super) owned_topics: BTreeSet<String>,
 }
 
 /// A `JoinGroup` request.
@@ -90,7 +90,7 @@ pub(super) struct MemberSummary {
 pub(super) struct Join {
     pub(super) member_id: String,
     /// Whether the gateway has chosen `member_id`, and the group has not seen it yet.
-    pub(super) is_new: bool,
+    pub(super) is_new_member: bool,
     pub(super) session: MemberSession,
     pub(super) protocol_type: String,
     /// The names and metadata of the protocols that the member supports, in the order of its preference.
@@ -102,7 +102,7 @@ pub(super) struct Join {
 pub(super) struct Joined {
     pub(super) generation: i32,
     pub(super) protocol: String,
-    pub(super) leader: String,
+    pub(super) leader_member_id: String,
     /// For the leader: the id, the instance id and the metadata of each member.
     pub(super) members: Vec<(String, Option<String>, Bytes)>,
 }
@@ -144,7 +144,7 @@ pub(super) mod test_members {
         let protocols = vec![("range".into(), encode_subscription(["orders".to_owned()].iter()))];
         Join {
             member_id: member_id.into(),
-            is_new: true,
+            is_new_member: true,
             session,
             protocol_type: PROTOCOL_TYPE.into(),
             protocols,

@@ -24,7 +24,7 @@ use super::{
 use crate::kafka::{
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result},
-    gateways::responsible_for,
+    gateways::responsible_gateway,
 };
 
 /// The key types of `FindCoordinator`.
@@ -33,11 +33,11 @@ const TRANSACTION_KEY: i8 = 1;
 /// The allowed session timeouts in milliseconds. Kafka's maximum is the same.
 const SESSION_TIMEOUTS_MS: RangeInclusive<i32> = 1000..=1_800_000;
 
-pub(super) fn contact(connection: &Connection) -> Contact {
+pub(super) fn contact_now(connection: &Connection) -> Contact {
     Contact { at: Instant::now(), connection: Some(connection.liveness.clone()) }
 }
 
-pub(super) fn session(
+pub(super) fn new_member_session(
     connection: &Connection,
     client_id: &str,
     instance_id: Option<&str>,
@@ -47,11 +47,11 @@ pub(super) fn session(
     let duration = |ms: i32| Duration::from_millis(u64::try_from(ms).unwrap_or(session_timeout_ms as u64));
     MemberSession {
         client_id: client_id.to_owned(),
-        host: format!("/{}", connection.host),
+        host: format!("/{}", connection.client_ip),
         instance_id: instance_id.map(str::to_owned),
         session_timeout: duration(session_timeout_ms),
         rebalance_timeout: duration(rebalance_timeout_ms),
-        last_contact: contact(connection),
+        last_contact: contact_now(connection),
     }
 }
 
@@ -66,14 +66,14 @@ pub(in crate::kafka) fn find_coordinator(
 ) -> FindCoordinatorResponse {
     let found = match request.key_type {
         GROUP_KEY => GroupId::new(&request.key),
-        TRANSACTION_KEY => Err(KafkaError::no_transactions()),
+        TRANSACTION_KEY => Err(KafkaError::transactions_unsupported()),
         _ => Err(ResponseError::InvalidRequest.into()),
     };
     let response = FindCoordinatorResponse::default()
         .with_error_code(found.error_code())
         .with_error_message(found.error_message());
     let Ok(id) = found else { return response.with_node_id(BrokerId(-1)).with_port(-1) };
-    let address = responsible_for(id.as_str(), &connection.server.gateways.subscribe().borrow()).clone();
+    let address = responsible_gateway(id.as_str(), &connection.server.gateways.subscribe().borrow()).clone();
     response.with_node_id(address.id()).with_port(address.port.into()).with_host(address.host.into())
 }
 
@@ -82,12 +82,12 @@ pub(in crate::kafka) async fn join(
     request: JoinGroupRequest,
     client_id: &str,
 ) -> JoinGroupResponse {
-    let is_new = request.member_id.is_empty();
+    let is_new_member = request.member_id.is_empty();
     let timeouts = (request.session_timeout_ms, request.rebalance_timeout_ms);
     let mut join = Join {
-        member_id: if is_new { new_member_id(client_id) } else { request.member_id.to_string() },
-        is_new,
-        session: session(connection, client_id, request.group_instance_id.as_deref(), timeouts),
+        member_id: if is_new_member { new_member_id(client_id) } else { request.member_id.to_string() },
+        is_new_member,
+        session: new_member_session(connection, client_id, request.group_instance_id.as_deref(), timeouts),
         protocol_type: request.protocol_type.to_string(),
         protocols: request.protocols.into_iter().map(|it| (it.name.to_string(), it.metadata)).collect(),
     };
@@ -99,14 +99,14 @@ pub(in crate::kafka) async fn join(
         let attempt = |group: &mut super::group::Group| {
             join.session.last_contact.at = Instant::now();
             let joined = group.join(&join);
-            join.is_new = false;
+            join.is_new_member = false;
             joined
         };
-        connection.server.coordinator.wait(&id, &connection.liveness, attempt).await
+        connection.server.coordinator.poll_group_until_ready(&id, &connection.liveness, attempt).await
     };
     let joined: Result<Joined> = joined.await;
     let response = JoinGroupResponse::default().with_error_code(joined.error_code());
-    let Ok(Joined { generation, protocol, leader, members }) = joined else {
+    let Ok(Joined { generation, protocol, leader_member_id, members }) = joined else {
         return response.with_member_id(request.member_id);
     };
     let describe = |(id, instance_id, metadata): (String, Option<String>, _)| {
@@ -117,7 +117,7 @@ pub(in crate::kafka) async fn join(
         .with_member_id(join.member_id.into())
         .with_generation_id(generation)
         .with_protocol_name(Some(protocol.into()))
-        .with_leader(leader.into())
+        .with_leader(leader_member_id.into())
         .with_members(members.into_iter().map(describe).collect())
 }
 
@@ -130,7 +130,9 @@ pub(in crate::kafka) async fn sync(connection: &Connection, request: SyncGroupRe
         let ((id, _), coordinator) =
             (authorize(connection, &request.group_id).await?, &connection.server.coordinator);
         coordinator
-            .wait(&id, &connection.liveness, |group| group.sync(caller, &assignments, contact(connection)))
+            .poll_group_until_ready(&id, &connection.liveness, |group| {
+                group.sync(caller, &assignments, contact_now(connection))
+            })
             .await
     };
     let assignment = assignment.await;
@@ -148,7 +150,7 @@ pub(in crate::kafka) async fn heartbeat(
     let handled = async {
         let ((id, _), coordinator) =
             (authorize(connection, &request.group_id).await?, &connection.server.coordinator);
-        Ok(coordinator.update(&id, |group| group.heartbeat(caller, contact(connection))).await?.0?)
+        Ok(coordinator.update_group(&id, |group| group.heartbeat(caller, contact_now(connection))).await?.0?)
     };
     HeartbeatResponse::default().with_error_code(handled.await.error_code())
 }
@@ -161,8 +163,9 @@ pub(in crate::kafka) async fn leave(
     let remove = async |member_id: &str, instance_id: Option<&str>| -> Result<Result<()>> {
         let ((id, _), coordinator) =
             (authorize(connection, &request.group_id).await?, &connection.server.coordinator);
-        let (left, _) =
-            coordinator.update(&id, |group| group.leave(member_id, instance_id, Instant::now())).await?;
+        let (left, _) = coordinator
+            .update_group(&id, |group| group.leave(member_id, instance_id, Instant::now()))
+            .await?;
         Ok(left.map_err(KafkaError::from))
     };
     let mut response = LeaveGroupResponse::default();

@@ -36,7 +36,7 @@ use super::{
 /// Parses a group's name, and checks that the user may use the group.
 async fn authorize(connection: &Connection, name: &str) -> Result<(GroupId, Permissions)> {
     let (id, permissions) =
-        (GroupId::new(name)?, connection.permissions().await.map_err(KafkaError::for_group)?);
-    permissions.require(&id.acl_rule()).map_err(KafkaError::for_group)?;
+        (GroupId::new(name)?, connection.permissions().await.map_err(KafkaError::into_coordinator_error)?);
+    permissions.require(&id.acl_rule()).map_err(KafkaError::into_coordinator_error)?;
     Ok((id, permissions))
 }

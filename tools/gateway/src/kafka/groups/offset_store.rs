@@ -31,7 +31,8 @@ impl CommittedOffset {
 
 /// Returns a group's offsets by topic, without their metadata. The rule `read state` allows this.
 pub(super) async fn read_offsets(kv: &Kv, id: &GroupId) -> Result<BTreeMap<String, CommittedOffset>> {
-    let lags = kv.client().lags_within(id.topic_keys(kinds::GROUP_OFFSET)).await?.into_iter();
+    let lags =
+        kv.client().groups().lags_within(id.keys_of_all_topics(kinds::GROUP_OFFSET)).await?.into_iter();
     let committed = |lag: GroupLag| {
         Some((lag.group.filter.topic.clone()?, CommittedOffset { lag, metadata: String::new() }))
     };
@@ -39,8 +40,11 @@ pub(super) async fn read_offsets(kv: &Kv, id: &GroupId) -> Result<BTreeMap<Strin
 }
 
 /// Returns a group's offsets by topic, with their metadata.
-pub(super) async fn read(kv: &Kv, id: &GroupId) -> Result<BTreeMap<String, CommittedOffset>> {
-    let texts = async { Ok(kv.all(RangeQuery::new(id.topic_keys(STATE))).await?.page.items) };
+pub(super) async fn read_offsets_with_metadata(
+    kv: &Kv,
+    id: &GroupId,
+) -> Result<BTreeMap<String, CommittedOffset>> {
+    let texts = async { Ok(kv.all(RangeQuery::new(id.keys_of_all_topics(STATE))).await?.page.items) };
     let (mut offsets, texts) = tokio::try_join!(read_offsets(kv, id), texts)?;
     let texts: HashMap<_, _> = texts.into_iter().map(|item| (item.key.clone(), item)).collect();
     for (topic, committed) in &mut offsets {
@@ -75,7 +79,7 @@ pub(super) fn commit_ops(
             }
         });
         let state = ConsumerGroupState {
-            name: id.name_for(topic),
+            name: id.native_group_name(topic),
             position,
             filter: RecordFilter::topic(topic),
             is_reset: processed.is_none(),
@@ -101,14 +105,20 @@ fn delete_ops(id: &GroupId, topic: &str) -> [Op; 2] {
 ///
 /// # Errors
 /// Returns `PolicyViolation`, and deletes nothing, if one of sequor's own consumer groups reads the topic.
-pub(in crate::kafka) async fn delete_of_topic(kv: &Kv, topic: &str) -> Result<()> {
+pub(in crate::kafka) async fn delete_topic_offsets(kv: &Kv, topic: &str) -> Result<()> {
     let mut ops = Vec::new();
-    for lag in kv.client().lags().await?.iter().filter(|lag| lag.group.filter.topic.as_deref() == Some(topic))
+    for lag in kv
+        .client()
+        .groups()
+        .lags()
+        .await?
+        .iter()
+        .filter(|lag| lag.group.filter.topic.as_deref() == Some(topic))
     {
-        let Some((id, _)) = GroupId::split(&lag.group.name) else {
+        let Some((id, _)) = GroupId::split_group_and_topic(&lag.group.name) else {
             let group = lag.group.base_name();
             let text = format!("topic {topic} was not deleted: run `sequor consumer delete {group}` first");
-            return Err(KafkaError::logged(ResponseError::PolicyViolation, text));
+            return Err(KafkaError::new_logged(ResponseError::PolicyViolation, text));
         };
         ops.extend(delete_ops(&id, topic));
     }

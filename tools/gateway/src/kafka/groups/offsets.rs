@@ -16,7 +16,9 @@ use sequor_client::{
     protocol::{AclRule, TopicAccess},
 };
 
-use super::{authorize, coordinator::is_unchanged, group_id::GroupId, member::Caller, offset_store};
+use super::{
+    authorize, coordinator::group_unchanged_compare, group_id::GroupId, member::Caller, offset_store,
+};
 use crate::kafka::{
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result, check_partition},
@@ -35,7 +37,8 @@ pub(in crate::kafka) async fn commit(
     let partitions =
         request.topics.iter().flat_map(|topic| topic.partitions.iter().map(|it| (topic.name.as_str(), it)));
     let partitions: Vec<_> = partitions.collect();
-    let results = commit_all(connection, &request, &partitions).await.map_err(KafkaError::for_group);
+    let results =
+        commit_all(connection, &request, &partitions).await.map_err(KafkaError::into_coordinator_error);
     let mut codes =
         (0..).map(|index| results.as_ref().map_or(results.error_code(), |each| each[index].error_code()));
     let topics = request.topics.iter().map(|topic| {
@@ -61,7 +64,8 @@ async fn commit_all(
     let (id, permissions) = authorize(connection, &request.group_id).await?;
     let (member_id, instance_id) = (request.member_id.as_str(), request.group_instance_id.as_deref());
     let caller = Caller { member_id, instance_id, generation: request.generation_id_or_member_epoch };
-    let (before, mut validated) = (offset_store::read(&user.kv, &id).await?, Vec::new());
+    let (before, mut validated) =
+        (offset_store::read_offsets_with_metadata(&user.kv, &id).await?, Vec::new());
     for &(topic, partition) in partitions {
         let metadata = partition.committed_metadata.as_deref().unwrap_or_default();
         let validate = async {
@@ -72,7 +76,7 @@ async fn commit_all(
             }
             // A topic cannot be deleted while it has a committed offset.
             if !before.contains_key(topic) {
-                existing_bounds(&user.client, topic).await.map_err(KafkaError::for_group)?;
+                existing_bounds(&user.client, topic).await.map_err(KafkaError::into_coordinator_error)?;
             }
             let commit = (partition.committed_offset, metadata);
             Ok(offset_store::commit_ops(&id, topic, commit, before.get(topic), user.client.wall_clock_ms()))
@@ -82,7 +86,7 @@ async fn commit_all(
     for _ in 0..ATTEMPTS_MAX {
         let mut ops_by_topic = BTreeMap::new();
         let (results, revision) = coordinator
-            .update(&id, |group| {
+            .update_group(&id, |group| {
                 let check = |(topic, ops): &(&str, Result<Vec<_>>)| {
                     let ops = ops.clone()?;
                     group.check_commit(caller, topic, Instant::now())?;
@@ -95,13 +99,13 @@ async fn commit_all(
         if ops_by_topic.values().all(Vec::is_empty) {
             return Ok(results);
         }
-        let fenced = Transaction::new().when(is_unchanged(&id, revision));
+        let fenced = Transaction::new().when(group_unchanged_compare(&id, revision));
         let done =
             user.kv.transact(ops_by_topic.into_values().flatten().fold(fenced, Transaction::then)).await?;
         if done.failed_compare.is_none() {
             return Ok(results);
         }
-        coordinator.invalidate(&id, revision).await;
+        coordinator.invalidate_cached_group(&id, revision).await;
     }
     Err(ResponseError::CoordinatorLoadInProgress.into())
 }
@@ -118,9 +122,9 @@ pub(in crate::kafka) async fn fetch(
             return offset_store::read_offsets(kv, &id).await;
         }
         permissions.require(&id.acl_rule())?;
-        offset_store::read(kv, &id).await
+        offset_store::read_offsets_with_metadata(kv, &id).await
     };
-    let committed = committed.await.map_err(KafkaError::for_group);
+    let committed = committed.await.map_err(KafkaError::into_coordinator_error);
     let (error_code, committed) = (committed.error_code(), committed.unwrap_or_default());
     let wanted: Vec<_> = match request.topics {
         Some(topics) => topics.into_iter().map(|topic| (topic.name, topic.partition_indexes)).collect(),

@@ -43,7 +43,7 @@ pub(super) fn may_have_expired(producer_id: i64, now_ms: i64) -> bool {
 }
 
 /// Sweeps whenever it is due. Never returns.
-pub(in crate::kafka) async fn run(client: &Client) {
+pub(in crate::kafka) async fn run_expiry_sweeps(client: &Client) {
     loop {
         sleep(CHECK_INTERVAL).await;
         if let Err(error) = async { sweep_if_due(client, client.time_ms().await?).await }.await {
@@ -53,7 +53,7 @@ pub(in crate::kafka) async fn run(client: &Client) {
 }
 
 async fn sweep_if_due(client: &Client, now_ms: i64) -> Result<(), KvError> {
-    let first = client.producers(NAME_PREFIX, 2).await?.producers;
+    let first = client.producers().list(NAME_PREFIX, 2).await?.producers;
     if !first.iter().any(|producer| producer.name.starts_with(NAME_PREFIX)) {
         return Ok(());
     }
@@ -70,23 +70,23 @@ async fn sweep_if_due(client: &Client, now_ms: i64) -> Result<(), KvError> {
         None => kv.create(key, value).await?,
     };
     if let (CasResult::Written { .. }, Some(last)) = (replaced, last) {
-        delete_idle(client, last.log_end).await?;
+        delete_idle_producers(client, last.log_end).await?;
     }
     Ok(())
 }
 
 /// Deletes the producers of Kafka clients that have no batch at or after the log offset `idle_before`.
-async fn delete_idle(client: &Client, idle_before: Offset) -> Result<(), CallError> {
+async fn delete_idle_producers(client: &Client, idle_before: Offset) -> Result<(), CallError> {
     let is_idle = |producer: &ProducerInfo| {
         producer.name.starts_with(NAME_PREFIX)
-            && EpochStart::of(producer).is_some()
+            && EpochStart::from_producer_info(producer).is_some()
             && producer.batches.last().is_none_or(|newest| newest.offset < idle_before)
     };
     let mut next = Some(NAME_PREFIX.to_owned());
     while let Some(from) = next.filter(|from| from.starts_with(NAME_PREFIX)) {
-        let page = client.producers(from, u32::MAX).await?;
+        let page = client.producers().list(from, u32::MAX).await?;
         let deletions = page.producers.iter().filter(|it| is_idle(it)).map(async |producer| {
-            match client.delete_producer(&producer.name).await {
+            match client.producers().delete(&producer.name).await {
                 // A consumer group still needs the name.
                 Err(CallError::Rejected(Rejection::ProducerInUse { .. })) => Ok(false),
                 deleted => deleted,
@@ -129,7 +129,9 @@ mod tests {
         };
         let names_after_sweep = async |now_ms| {
             sweep_if_due(client, now_ms).await.unwrap();
-            Vec::from_iter(client.producers("", 10).await.unwrap().producers.into_iter().map(|it| it.name))
+            Vec::from_iter(
+                client.producers().list("", 10).await.unwrap().producers.into_iter().map(|it| it.name),
+            )
         };
         client.producer("kafka/native").open().await.unwrap();
         append("kafka/busy", 0).await;

@@ -49,7 +49,7 @@ impl FailedBatches {
     }
 
     /// Returns by how many records a failed batch precedes this one, or 0 if this one has failed before.
-    fn distance(&self, topic: &str, batch: ProducerSequence) -> Option<i32> {
+    fn records_since_failure(&self, topic: &str, batch: ProducerSequence) -> Option<i32> {
         let (failed, at) = *self.lock().get(&key(topic, batch))?;
         // Sequence numbers wrap at 2^31.
         let distance = batch.sequence.wrapping_sub(failed) & i32::MAX;
@@ -58,11 +58,11 @@ impl FailedBatches {
 
     /// Returns whether this batch has failed before, and no earlier one has.
     pub(super) fn is_retry(&self, topic: &str, batch: ProducerSequence) -> bool {
-        self.distance(topic, batch) == Some(0)
+        self.records_since_failure(topic, batch) == Some(0)
     }
 
     /// Checks that an unknown producer may start with this batch.
-    pub(super) fn check_start(&self, topic: &str, batch: ProducerSequence, now_ms: i64) -> Result<()> {
+    pub(super) fn check_first_batch(&self, topic: &str, batch: ProducerSequence, now_ms: i64) -> Result<()> {
         match may_have_expired(batch.producer_id, now_ms) {
             _ if batch.sequence == 0 => Ok(()),
             false => Err(ResponseError::UnknownProducerId.into()),
@@ -75,10 +75,10 @@ impl FailedBatches {
     }
 
     /// Records whether a batch was stored.
-    pub(super) fn record(&self, topic: &str, batch: ProducerSequence, is_stored: bool) {
+    pub(super) fn record_outcome(&self, topic: &str, batch: ProducerSequence, is_stored: bool) {
         if is_stored {
             self.lock().remove(&key(topic, batch));
-        } else if self.distance(topic, batch).is_none_or(|distance| distance == 0) {
+        } else if self.records_since_failure(topic, batch).is_none_or(|distance| distance == 0) {
             let mut entries = self.lock();
             if entries.len() == ENTRIES_MAX {
                 entries.clear();

@@ -61,28 +61,28 @@ fn producer_name(user: Option<&str>, producer_id: i64, topic: &str) -> String {
 pub(super) struct EpochStart {
     kafka_epoch: i16,
     /// Kafka's first sequence number. It is 0, unless the producer had expired.
-    kafka_first: i32,
-    /// The sequence number that stands for `kafka_first`.
-    base: Sequence,
+    first_kafka_sequence: i32,
+    /// The sequence number that stands for `first_kafka_sequence`.
+    base_sequence: Sequence,
 }
 
 impl EpochStart {
     /// Returns `None` if no gateway opened the producer.
-    pub(super) fn of(producer: &ProducerInfo) -> Option<Self> {
+    pub(super) fn from_producer_info(producer: &ProducerInfo) -> Option<Self> {
         let bits = u128::from_le_bytes(producer.instance.0);
-        let (fields, base) = (bits >> BASE_BITS, Sequence(bits as u64 % (1 << BASE_BITS)));
+        let (fields, base_sequence) = (bits >> BASE_BITS, Sequence(bits as u64 % (1 << BASE_BITS)));
         (fields >> 48 == INSTANCE_TAG).then_some(Self {
             kafka_epoch: (fields >> 32) as i16,
-            kafka_first: fields as i32,
-            base,
+            first_kafka_sequence: fields as i32,
+            base_sequence,
         })
     }
 
-    fn instance(self) -> Instance {
+    fn encode_as_instance(self) -> Instance {
         let fields = INSTANCE_TAG << 48
             | u128::from(self.kafka_epoch as u16) << 32
-            | u128::from(self.kafka_first as u32);
-        Instance((fields << BASE_BITS | u128::from(self.base.0)).to_le_bytes())
+            | u128::from(self.first_kafka_sequence as u32);
+        Instance((fields << BASE_BITS | u128::from(self.base_sequence.0)).to_le_bytes())
     }
 }
 
@@ -91,31 +91,38 @@ impl EpochStart {
 struct ProducerState {
     id: ProducerId,
     epoch: Epoch,
-    start: EpochStart,
+    epoch_start: EpochStart,
     /// The first sequence numbers of the newest written batches, oldest first.
-    written: VecDeque<Sequence>,
+    recent_batch_sequences: VecDeque<Sequence>,
 }
 
 impl ProducerState {
     /// Returns the sequence number that Kafka's stands for: of those that it can, the closest to the newest batch.
-    fn sequence(&self, kafka_sequence: i32) -> Sequence {
-        let lowest =
-            self.start.base.plus((kafka_sequence.wrapping_sub(self.start.kafka_first) & i32::MAX) as u64);
-        let newest = self.written.back().unwrap_or(&self.start.base);
+    fn to_native_sequence(&self, kafka_sequence: i32) -> Sequence {
+        let lowest = self
+            .epoch_start
+            .base_sequence
+            .plus((kafka_sequence.wrapping_sub(self.epoch_start.first_kafka_sequence) & i32::MAX) as u64);
+        let newest = self.recent_batch_sequences.back().unwrap_or(&self.epoch_start.base_sequence);
         let wraps = (newest.0 + SEQUENCE_PERIOD / 2).saturating_sub(lowest.0) / SEQUENCE_PERIOD;
         lowest.plus(wraps * SEQUENCE_PERIOD)
     }
 
-    fn request(&self, first: Sequence, batch: BatchBuilder) -> AppendRequest {
-        let first_unacked =
-            *self.written.iter().rev().nth(RETRIED_BATCHES_MAX - 1).unwrap_or(&self.start.base);
+    fn append_request(&self, first: Sequence, batch: BatchBuilder) -> AppendRequest {
+        let first_unacked = *self
+            .recent_batch_sequences
+            .iter()
+            .rev()
+            .nth(RETRIED_BATCHES_MAX - 1)
+            .unwrap_or(&self.epoch_start.base_sequence);
         AppendRequest { acks: Acks::Quorum, first_unacked, batch: batch.seal(self.id, self.epoch, first) }
     }
 
     fn record_write(&mut self, first: Sequence) {
-        if self.written.back().is_none_or(|newest| *newest < first) {
-            self.written.push_back(first);
-            self.written.drain(..self.written.len().saturating_sub(RETRIED_BATCHES_MAX));
+        if self.recent_batch_sequences.back().is_none_or(|newest| *newest < first) {
+            self.recent_batch_sequences.push_back(first);
+            self.recent_batch_sequences
+                .drain(..self.recent_batch_sequences.len().saturating_sub(RETRIED_BATCHES_MAX));
         }
     }
 }
@@ -148,20 +155,22 @@ pub(super) async fn submit<'a>(
 ) -> Result<PendingAppend<'a>> {
     let (client, cache) = (&connection.user.client, &connection.producers);
     let name = producer_name(connection.user.name.as_deref(), sequence.producer_id, topic);
-    let cached = cache.lock().get(&name).filter(|state| state.start.kafka_epoch == sequence.epoch).cloned();
+    let cached =
+        cache.lock().get(&name).filter(|state| state.epoch_start.kafka_epoch == sequence.epoch).cloned();
     let topic = topic.to_owned();
-    let check_start = move || connection.failed_batches.check_start(&topic, sequence, client.wall_clock_ms());
+    let check_start =
+        move || connection.failed_batches.check_first_batch(&topic, sequence, client.wall_clock_ms());
     let state = match cached {
         Some(state) => state,
         None => {
             connection.wait_for_earlier_requests().await;
-            let state = load(client, &name, sequence, check_start()).await?;
+            let state = load_or_open_producer(client, &name, sequence, check_start()).await?;
             cache.insert(name.clone(), state.clone());
             state
         }
     };
-    let first = state.sequence(sequence.sequence);
-    let mut attempt = Box::pin(maybe_done(client.call(state.request(first, batch.clone()))));
+    let first = state.to_native_sequence(sequence.sequence);
+    let mut attempt = Box::pin(maybe_done(client.call(state.append_request(first, batch.clone()))));
     // The first poll queues the request in the client, so batches reach the leader in the order of their arrival.
     unconstrained(&mut attempt).now_or_never();
     Ok(Box::pin(async move {
@@ -174,7 +183,9 @@ pub(super) async fn submit<'a>(
             state.record_write(first);
         }
         match result {
-            Err(CallError::Rejected(rejection)) if is_outdated(&rejection) || is_out_of_order(&rejection) => {
+            Err(CallError::Rejected(rejection))
+                if is_stale_producer_state(&rejection) || is_out_of_order(&rejection) =>
+            {
                 append_with_current_state(client, &name, sequence, batch, check_start()).await
             }
             result => Ok(result?),
@@ -182,7 +193,7 @@ pub(super) async fn submit<'a>(
     }))
 }
 
-fn is_outdated(rejection: &Rejection) -> bool {
+fn is_stale_producer_state(rejection: &Rejection) -> bool {
     matches!(rejection, Rejection::Fenced { .. } | Rejection::SessionExpired | Rejection::UnknownProducer)
 }
 
@@ -204,25 +215,27 @@ pub(super) async fn append_with_current_state(
     may_start: Result<()>,
 ) -> Result<AppendResponse> {
     for _ in 0..ATTEMPTS_MAX {
-        let state = load(client, name, sequence, may_start.clone()).await?;
-        let rejection =
-            match client.call(state.request(state.sequence(sequence.sequence), batch.clone())).await {
-                Err(CallError::Rejected(rejection)) => rejection,
-                result => return Ok(result?),
-            };
+        let state = load_or_open_producer(client, name, sequence, may_start.clone()).await?;
+        let rejection = match client
+            .call(state.append_request(state.to_native_sequence(sequence.sequence), batch.clone()))
+            .await
+        {
+            Err(CallError::Rejected(rejection)) => rejection,
+            result => return Ok(result?),
+        };
         let code = match rejection {
             // Clients treat this code as a success without an offset. Any other code makes them resend the batch.
             Rejection::AlreadyCommitted { .. } => ResponseError::DuplicateSequenceNumber,
             _ if is_out_of_order(&rejection) => ResponseError::OutOfOrderSequenceNumber,
-            _ if is_outdated(&rejection) => continue,
+            _ if is_stale_producer_state(&rejection) => continue,
             _ => return Err(rejection.into()),
         };
         return Err(KafkaError::new(code, rejection.to_string()));
     }
-    Err(contended())
+    Err(contention_error())
 }
 
-fn contended() -> KafkaError {
+fn contention_error() -> KafkaError {
     KafkaError::unavailable("other requests keep changing this producer")
 }
 
@@ -231,43 +244,50 @@ fn contended() -> KafkaError {
 /// # Errors
 /// Returns `InvalidProducerEpoch` for an old epoch. Returns `OutOfOrderSequenceNumber` if a new epoch does not start
 /// at 0. For an unknown producer, returns the error in `may_start`, if any.
-async fn load(
+async fn load_or_open_producer(
     client: &Client,
     name: &str,
     sequence: ProducerSequence,
     may_start: Result<()>,
 ) -> Result<ProducerState> {
-    let mut current = client.lookup(name).await?;
+    let mut current = client.producers().get(name).await?;
     for _ in 0..ATTEMPTS_MAX {
-        let kafka_first = match current
+        let first_kafka_sequence = match current
             .as_ref()
-            .and_then(|producer| Some((producer, EpochStart::of(producer)?)))
+            .and_then(|producer| Some((producer, EpochStart::from_producer_info(producer)?)))
         {
-            Some((_, start)) if start.kafka_epoch > sequence.epoch => {
+            Some((_, epoch_start)) if epoch_start.kafka_epoch > sequence.epoch => {
                 return Err(ResponseError::InvalidProducerEpoch.into());
             }
-            Some((producer, start)) if start.kafka_epoch == sequence.epoch => {
+            Some((producer, epoch_start)) if epoch_start.kafka_epoch == sequence.epoch => {
                 let of_epoch = producer.batches.iter().filter(|batch| batch.epoch == producer.epoch);
-                let written: VecDeque<_> = of_epoch.map(|batch| batch.first).collect();
-                if producer.next == start.base || !written.is_empty() {
-                    return Ok(ProducerState { id: producer.id, epoch: producer.epoch, start, written });
+                let recent_batch_sequences: VecDeque<_> = of_epoch.map(|batch| batch.first).collect();
+                if producer.next == epoch_start.base_sequence || !recent_batch_sequences.is_empty() {
+                    return Ok(ProducerState {
+                        id: producer.id,
+                        epoch: producer.epoch,
+                        epoch_start,
+                        recent_batch_sequences,
+                    });
                 }
                 // The previous epoch wrote a batch just before it was fenced, so the base is too low.
-                start.kafka_first
+                epoch_start.first_kafka_sequence
             }
             Some(_) if sequence.sequence != 0 => return Err(ResponseError::OutOfOrderSequenceNumber.into()),
             Some(_) => 0,
             None => may_start.clone().map(|()| sequence.sequence)?,
         };
-        let (expected_epoch, base) = current.map_or((Epoch(0), Sequence(0)), |it| (it.epoch, it.next));
-        let instance = EpochStart { kafka_epoch: sequence.epoch, kafka_first, base }.instance();
+        let (expected_epoch, base_sequence) =
+            current.map_or((Epoch(0), Sequence(0)), |it| (it.epoch, it.next));
+        let instance = EpochStart { kafka_epoch: sequence.epoch, first_kafka_sequence, base_sequence }
+            .encode_as_instance();
         let open = OpenProducerRequest { name: name.into(), instance, expected_epoch };
         current = match client.call(open).await {
-            Err(CallError::Rejected(Rejection::Fenced { .. })) => client.lookup(name).await?,
+            Err(CallError::Rejected(Rejection::Fenced { .. })) => client.producers().get(name).await?,
             opened => Some(opened?),
         };
     }
-    Err(contended())
+    Err(contention_error())
 }
 
 #[cfg(test)]
@@ -276,10 +296,15 @@ mod tests {
 
     #[test]
     fn sequence_numbers_continue_when_kafkas_wrap() {
-        let start = EpochStart { kafka_epoch: 0, kafka_first: 0, base: Sequence(100) };
+        let epoch_start =
+            EpochStart { kafka_epoch: 0, first_kafka_sequence: 0, base_sequence: Sequence(100) };
         let sequence = |newest: u64, kafka_sequence| {
-            let (id, epoch, written) = (ProducerId(1), Epoch(1), [Sequence(100 + newest)].into());
-            ProducerState { id, epoch, start, written }.sequence(kafka_sequence).0 - 100
+            let (id, epoch, recent_batch_sequences) =
+                (ProducerId(1), Epoch(1), [Sequence(100 + newest)].into());
+            ProducerState { id, epoch, epoch_start, recent_batch_sequences }
+                .to_native_sequence(kafka_sequence)
+                .0
+                - 100
         };
         assert_eq!(sequence(5, 0), 0);
         assert_eq!(sequence(5, i32::MAX), SEQUENCE_PERIOD - 1, "a gap, and not a number before the base");

@@ -33,7 +33,7 @@ type PendingAppend<'a> = BoxFuture<'a, Result<AppendResponse>>;
 pub(super) fn init_producer_id(request: &InitProducerIdRequest, now_ms: i64) -> InitProducerIdResponse {
     let response = InitProducerIdResponse::default();
     match request.transactional_id {
-        Some(_) => response.with_error_code(KafkaError::no_transactions().code.code()),
+        Some(_) => response.with_error_code(KafkaError::transactions_unsupported().code.code()),
         None => response.with_producer_id(ProducerId(expiry::new_producer_id(now_ms))),
     }
 }
@@ -77,7 +77,7 @@ pub(super) async fn submit(
             TopicProduceResponse::default().with_name(name).with_partition_responses(partitions)
         });
         let response = ProduceResponse::default().with_responses(join_all(topics).await);
-        if acks == 0 { Ok(Bytes::new()) } else { header.respond(&response) }
+        if acks == 0 { Ok(Bytes::new()) } else { header.encode_response(&response) }
     })
 }
 
@@ -92,7 +92,7 @@ fn partition_response(
     let needs_new_epoch = result.error_code() == ResponseError::UnknownProducerId.code()
         && producer.is_some_and(|it| failed.is_retry(topic, it));
     if let Some(producer) = producer {
-        failed.record(topic, producer, result.is_ok());
+        failed.record_outcome(topic, producer, result.is_ok());
     }
     let offset = result.as_ref().ok().and_then(|written| written.topic_offset);
     PartitionProduceResponse::default()
@@ -118,8 +118,8 @@ async fn submit_batch<'a>(
     let producer = record_batch::producer_sequence(&records);
     let batch = record_batch::decode(records, topic.into(), user.client.wall_clock_ms())?;
     // The request holds permits for its own size. Waiting for more could deadlock with other requests.
-    let decompressed_kib = batch.bytes().saturating_sub(received_bytes) >> 10;
-    let memory = user.memory.try_acquire_many(decompressed_kib as u32);
+    let decompressed_kib = batch.uncompressed_bytes().saturating_sub(received_bytes) >> 10;
+    let memory = user.request_memory_budget.try_acquire_many(decompressed_kib as u32);
     let memory =
         memory.map_err(|_| KafkaError::unavailable("too many batches of this user are in flight"))?;
     let append: PendingAppend<'a> = match producer {

@@ -43,7 +43,7 @@ const RESET: i8 = 1;
 /// Maximum number of attempts to delete a topic while consumers keep committing offsets for it.
 const DELETE_ATTEMPTS_MAX: usize = 4;
 
-async fn require_manage(connection: &Connection, topic: &str) -> Result<()> {
+async fn require_manage_permission(connection: &Connection, topic: &str) -> Result<()> {
     connection.permissions().await?.require(&AclRule::Topic(TopicAccess::Manage, topic.into()))
 }
 
@@ -61,8 +61,8 @@ pub(in crate::kafka) async fn create_topics(
 
 async fn create_topic(connection: &Connection, topic: &CreatableTopic, validate_only: bool) -> Result<()> {
     let (client, name) = (&connection.user.client, topic.name.as_str());
-    require_manage(connection, name).await?;
-    if client.topic(name).await?.is_some() {
+    require_manage_permission(connection, name).await?;
+    if client.topics().get(name).await?.is_some() {
         return Err(KafkaError::new(
             ResponseError::TopicAlreadyExists,
             format!("topic {name} already exists"),
@@ -83,14 +83,14 @@ async fn create_topic(connection: &Connection, topic: &CreatableTopic, validate_
     if validate_only {
         return Ok(());
     }
-    let created = client.create_topic(name, config.retention()).await?;
+    let created = client.topics().create(name, config.retention()).await?;
     let partitions = topic.num_partitions.max(topic.assignments.len() as i32);
     if partitions > 1 {
         tracing::warn!(
             "created topic {name} with one partition, although a Kafka client asked for {partitions}"
         );
     }
-    config.store(&connection.server.users.gateway.kv, &created).await
+    config.store(&connection.server.users.gateway_user.kv, &created).await
 }
 
 /// Succeeds without adding partitions, as `CreateTopics` does. Spring sends this request at each start.
@@ -102,7 +102,7 @@ pub(in crate::kafka) async fn create_partitions(
     for topic in request.topics {
         let (name, count) = (topic.name.as_str(), topic.count);
         let checked = async {
-            require_manage(connection, name).await?;
+            require_manage_permission(connection, name).await?;
             existing_topic(&connection.user.client, name).await?;
             if count <= 1 {
                 return Err(KafkaError::new(
@@ -134,14 +134,14 @@ pub(in crate::kafka) async fn delete_topics(
 
 /// Deletes a topic and, as Kafka does, the offsets that Kafka's groups have committed for it.
 async fn delete_topic(connection: &Connection, name: &str) -> Result<()> {
-    let gateway = &connection.server.users.gateway;
-    require_manage(connection, name).await?;
+    let gateway = &connection.server.users.gateway_user;
+    require_manage_permission(connection, name).await?;
     for _ in 0..DELETE_ATTEMPTS_MAX {
-        match connection.user.client.delete_topic(name).await {
+        match connection.user.client.topics().delete(name).await {
             Ok(true) => return TopicConfig::delete(&gateway.kv, name).await,
             Ok(false) => return Err(ResponseError::UnknownTopicOrPartition.into()),
             Err(CallError::Rejected(Rejection::TopicInUse { .. })) => {
-                offset_store::delete_of_topic(&gateway.kv, name).await?;
+                offset_store::delete_topic_offsets(&gateway.kv, name).await?;
             }
             Err(error) => return Err(error.into()),
         }
@@ -212,7 +212,7 @@ async fn describe_config(
     }
     connection.permissions().await?.require_describe(&resource.resource_name)?;
     let topic = existing_topic(&connection.user.client, &resource.resource_name).await?;
-    let config = TopicConfig::load(&connection.server.users.gateway.kv, &topic).await?;
+    let config = TopicConfig::load(&connection.server.users.gateway_user.kv, &topic).await?;
     let wanted = resource.configuration_keys.as_deref().unwrap_or_default();
     let entries = config
         .entries()
@@ -251,7 +251,7 @@ async fn alter_config(
     validate_only: bool,
 ) -> Result<()> {
     let (client, kv, name) =
-        (&connection.user.client, &connection.server.users.gateway.kv, &resource.resource_name);
+        (&connection.user.client, &connection.server.users.gateway_user.kv, &resource.resource_name);
     let unsupported = || {
         let text =
             "sequor can only set or delete `retention.ms`, `retention.bytes` and `cleanup.policy` of a topic";
@@ -260,7 +260,7 @@ async fn alter_config(
     if resource.resource_type != TOPIC_RESOURCE {
         return Err(unsupported());
     }
-    require_manage(connection, name).await?;
+    require_manage_permission(connection, name).await?;
     let mut config = TopicConfig::load(kv, &existing_topic(client, name).await?).await?;
     for change in &resource.configs {
         let value = change.value.as_deref().filter(|_| change.config_operation == SET);
@@ -271,5 +271,5 @@ async fn alter_config(
     if validate_only {
         return Ok(());
     }
-    config.store(kv, &client.set_topic_retention(name, config.retention()).await?).await
+    config.store(kv, &client.topics().set_retention(name, config.retention()).await?).await
 }

@@ -61,8 +61,8 @@ impl TopicConfig {
     fn from_retention(retention: TopicRetention) -> Self {
         let clamp = |limit: u64| i64::try_from(limit).unwrap_or(i64::MAX);
         let retention_ms =
-            if retention == TopicRetention::FOREVER { Some(-1) } else { retention.age_ms().map(clamp) };
-        Self { retention_ms, retention_bytes: retention.bytes().map(clamp), ..Self::default() }
+            if retention == TopicRetention::FOREVER { Some(-1) } else { retention.age_limit_ms().map(clamp) };
+        Self { retention_ms, retention_bytes: retention.size_limit_bytes().map(clamp), ..Self::default() }
     }
 
     /// Sets a value, or resets it if it is `None`. Returns `false` for a setting that has no effect in sequor.

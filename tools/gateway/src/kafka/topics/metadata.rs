@@ -16,7 +16,7 @@ use super::topic_uuid;
 use crate::kafka::{
     connection::Connection,
     error::{KafkaError, Result},
-    gateways::{AdvertisedAddress, responsible_for},
+    gateways::{AdvertisedAddress, responsible_gateway},
     user::Permissions,
     wire::request::ProtocolError,
 };
@@ -38,7 +38,8 @@ pub(in crate::kafka) async fn metadata(
     };
     let live = server.gateways.subscribe().borrow().clone();
     let describe_topic = |(name, id, error): TopicLookup| {
-        let leader = name.as_ref().filter(|_| error.is_none()).map(|name| responsible_for(name, &live).id());
+        let leader =
+            name.as_ref().filter(|_| error.is_none()).map(|name| responsible_gateway(name, &live).id());
         let partition = leader.map(|leader| {
             let partition = MetadataResponsePartition::default().with_leader_id(leader);
             partition.with_replica_nodes(vec![leader]).with_isr_nodes(vec![leader])
@@ -55,7 +56,7 @@ pub(in crate::kafka) async fn metadata(
     };
     Ok(MetadataResponse::default()
         .with_cluster_id(Some(format!("sequor-{:x}", server.timeline).into()))
-        .with_controller_id(server.gateways.own.id())
+        .with_controller_id(server.gateways.own_address.id())
         .with_brokers(live.iter().map(describe_broker).collect())
         .with_topics(topics.into_iter().map(describe_topic).collect()))
 }
@@ -63,7 +64,7 @@ pub(in crate::kafka) async fn metadata(
 /// Returns the topics that the user may describe.
 async fn all_topics(connection: &Connection) -> Result<Vec<TopicLookup>> {
     let (server, permissions) = (&connection.server, connection.permissions().await?);
-    let topics = server.users.gateway.client.topics("").await?.into_iter();
+    let topics = server.users.gateway_user.client.topics().list("").await?.into_iter();
     let visible = topics.filter(|topic| permissions.can_describe(&topic.name));
     Ok(visible
         .map(|it| (Some(TopicName(it.name.into())), topic_uuid(server.timeline, it.id), None))
@@ -85,7 +86,7 @@ async fn requested_topics(
                 let permissions = permissions.as_ref().map_err(Clone::clone)?;
                 return Ok((
                     Some(name.clone()),
-                    look_up(connection, permissions, name, may_create).await?,
+                    find_or_create_topic(connection, permissions, name, may_create).await?,
                     None,
                 ));
             }
@@ -94,7 +95,7 @@ async fn requested_topics(
         };
         let error = match found.await {
             Ok(found) => return found,
-            Err(error) if error.code.is_retriable() && !is_unknown(error.code) => {
+            Err(error) if error.code.is_retriable() && !is_unknown_topic(error.code) => {
                 ResponseError::LeaderNotAvailable
             }
             Err(error) => error.code,
@@ -104,12 +105,12 @@ async fn requested_topics(
     join_all(lookups).await
 }
 
-fn is_unknown(code: ResponseError) -> bool {
+fn is_unknown_topic(code: ResponseError) -> bool {
     matches!(code, ResponseError::UnknownTopicOrPartition | ResponseError::UnknownTopicId)
 }
 
 /// Returns the id of a topic, after creating the topic if the client asks for that and may do so.
-async fn look_up(
+async fn find_or_create_topic(
     connection: &Connection,
     permissions: &Permissions,
     name: &str,
@@ -117,13 +118,13 @@ async fn look_up(
 ) -> Result<Uuid> {
     let client = &connection.user.client;
     permissions.require_describe(name)?;
-    let topic = match client.topic(name).await? {
+    let topic = match client.topics().get(name).await? {
         Some(topic) => topic,
         None if may_create && permissions.allows_topic(TopicAccess::Manage, name) => {
-            match client.create_topic(name, TopicRetention::Log).await {
+            match client.topics().create(name, TopicRetention::Log).await {
                 Ok(created) => created,
                 // Another client may have just created it with another retention.
-                Err(error) => client.topic(name).await?.ok_or(error)?,
+                Err(error) => client.topics().get(name).await?.ok_or(error)?,
             }
         }
         // The user's first append will create the topic.

@@ -25,9 +25,9 @@ pub(super) fn decompress(codec: i16, data: Bytes, limit: usize) -> Result<Bytes>
     let records = match codec {
         0 => return Ok(data),
         1 => read(&mut flate2::bufread::MultiGzDecoder::new(&data[..])),
-        2 => snappy(&data, limit),
+        2 => decompress_snappy(&data, limit),
         3 => read(&mut lz4_flex::frame::FrameDecoder::new(&data[..])),
-        4 => zstd(&data, limit),
+        4 => decompress_zstd(&data, limit),
         _ => {
             let text = format!("compression codec {codec} is unknown");
             return Err(KafkaError::new(ResponseError::UnsupportedCompressionType, text));
@@ -35,13 +35,13 @@ pub(super) fn decompress(codec: i16, data: Bytes, limit: usize) -> Result<Bytes>
     };
     match records {
         Some(records) if records.len() <= limit => Ok(records.into()),
-        Some(_) => Err(super::record_batch::too_large()),
+        Some(_) => Err(super::record_batch::too_large_error()),
         None => Err(KafkaError::new(ResponseError::InvalidRecord, "the records cannot be decompressed")),
     }
 }
 
 /// Decompresses one block, or the blocks of a stream. Returns more than `limit` bytes if the result is too large.
-fn snappy(data: &[u8], limit: usize) -> Option<Vec<u8>> {
+fn decompress_snappy(data: &[u8], limit: usize) -> Option<Vec<u8>> {
     let framed = data.strip_prefix(XERIAL_MAGIC);
     let mut rest = framed.map_or(Some(data), |versioned| versioned.get(8..))?;
     let mut records = Vec::new();
@@ -57,7 +57,7 @@ fn snappy(data: &[u8], limit: usize) -> Option<Vec<u8>> {
 }
 
 /// Decompresses all frames. Returns more than `limit` bytes if the result is too large.
-fn zstd(mut rest: &[u8], limit: usize) -> Option<Vec<u8>> {
+fn decompress_zstd(mut rest: &[u8], limit: usize) -> Option<Vec<u8>> {
     let mut records = Vec::new();
     while !rest.is_empty() && records.len() <= limit {
         let frame =
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     /// Returns `data` in each codec, and in both framings of snappy.
-    fn compressed(data: &[u8]) -> [(i16, Vec<u8>); 5] {
+    fn compress_with_each_codec(data: &[u8]) -> [(i16, Vec<u8>); 5] {
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         gzip.write_all(data).unwrap();
         let block = |data| snap::raw::Encoder::new().compress_vec(data).unwrap();
@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn each_codec_decompresses_up_to_the_limit() {
         let data = b"0123456789".repeat(100);
-        for (codec, compressed) in compressed(&data) {
+        for (codec, compressed) in compress_with_each_codec(&data) {
             let result =
                 |limit| decompress(codec, compressed.clone().into(), limit).map_err(|error| error.code);
             assert_eq!(result(1000), Ok(data.clone().into()), "codec {codec}");

@@ -26,7 +26,7 @@ const PARTITIONS: Field = List(&Struct(&[Text, List(&Fixed(4))]));
 #[derive(Debug)]
 pub(in crate::kafka) struct ClassicSubscription {
     pub(in crate::kafka) topics: BTreeSet<String>,
-    pub(in crate::kafka) owned: BTreeSet<String>,
+    pub(in crate::kafka) owned_topics: BTreeSet<String>,
 }
 
 fn decode<M: Decodable>(message: &Bytes, layout: &Field) -> Option<M> {
@@ -49,7 +49,7 @@ pub(in crate::kafka) fn decode_subscription(message: &Bytes) -> Option<ClassicSu
     let owned = decoded.owned_partitions.iter().filter(|owned| !owned.partitions.is_empty());
     Some(ClassicSubscription {
         topics: decoded.topics.iter().map(ToString::to_string).collect(),
-        owned: owned.map(|owned| owned.topic.to_string()).collect(),
+        owned_topics: owned.map(|owned| owned.topic.to_string()).collect(),
     })
 }
 

@@ -18,16 +18,16 @@ impl KafkaError {
     }
 
     /// Like [`KafkaError::new`], but also logs the explanation.
-    pub(in crate::kafka) fn logged(code: ResponseError, message: impl Into<String>) -> Self {
+    pub(in crate::kafka) fn new_logged(code: ResponseError, message: impl Into<String>) -> Self {
         let error = Self::new(code, message);
         tracing::warn!("rejected a Kafka request: {}", error.message.replace(char::is_control, " "));
         error
     }
 
     /// Returns the error for any use of transactions. It is the only code that no client retries.
-    pub(in crate::kafka) fn no_transactions() -> Self {
+    pub(in crate::kafka) fn transactions_unsupported() -> Self {
         let text = "sequor does not support Kafka transactions: remove `transactional.id`";
-        Self::logged(ResponseError::TransactionalIdAuthorizationFailed, text)
+        Self::new_logged(ResponseError::TransactionalIdAuthorizationFailed, text)
     }
 
     /// Returns an error that clients retry, for a request that has changed nothing.
@@ -36,7 +36,7 @@ impl KafkaError {
     }
 
     /// Replaces the codes about topics with those that clients expect from a group coordinator.
-    pub(in crate::kafka) fn for_group(self) -> Self {
+    pub(in crate::kafka) fn into_coordinator_error(self) -> Self {
         let code = match self.code {
             ResponseError::TopicAuthorizationFailed => ResponseError::GroupAuthorizationFailed,
             ResponseError::NotLeaderOrFollower | ResponseError::RequestTimedOut => {

@@ -27,32 +27,32 @@ pub(super) enum Field {
 
 /// Steps over the fields of a message. Each method returns `None` if the message is truncated or has too many elements.
 pub(super) struct LayoutChecker<'a> {
-    rest: &'a [u8],
+    unread_bytes: &'a [u8],
     version: i16,
-    is_flexible: bool,
+    is_flexible_version: bool,
     elements_left: usize,
 }
 
 impl<'a> LayoutChecker<'a> {
-    pub(super) fn new(message: &'a [u8], version: i16, is_flexible: bool) -> Self {
-        Self { rest: message, version, is_flexible, elements_left: ELEMENTS_MAX }
+    pub(super) fn new(message: &'a [u8], version: i16, is_flexible_version: bool) -> Self {
+        Self { unread_bytes: message, version, is_flexible_version, elements_left: ELEMENTS_MAX }
     }
 
     /// Returns the number of bytes after the fields that were skipped.
-    pub(super) fn remaining(&self) -> usize {
-        self.rest.len()
+    pub(super) fn remaining_bytes(&self) -> usize {
+        self.unread_bytes.len()
     }
 
     pub(super) fn skip(&mut self, field: &Field) -> Option<()> {
         match field {
             Field::Fixed(bytes) => self.advance(*bytes),
-            Field::Text if !self.is_flexible => {
-                let length = self.rest.try_get_i16().ok()?;
+            Field::Text if !self.is_flexible_version => {
+                let length = self.unread_bytes.try_get_i16().ok()?;
                 self.advance(usize::try_from(length).unwrap_or(0))
             }
-            Field::Text | Field::Blob => self.length().and_then(|length| self.advance(length)),
+            Field::Text | Field::Blob => self.read_array_length().and_then(|length| self.advance(length)),
             Field::List(element) => {
-                let count = self.length()?;
+                let count = self.read_array_length()?;
                 self.elements_left = self.elements_left.checked_sub(count)?;
                 (0..count).try_for_each(|_| self.skip(element))
             }
@@ -67,30 +67,33 @@ impl<'a> LayoutChecker<'a> {
     }
 
     fn skip_tagged_fields(&mut self) -> Option<()> {
-        let count = if self.is_flexible { self.varint()? } else { 0 };
+        let count = if self.is_flexible_version { self.read_varint()? } else { 0 };
         self.elements_left = self.elements_left.checked_sub(count)?;
         (0..count).try_for_each(|_| {
-            let (_tag, length) = (self.varint()?, self.varint()?);
+            let (_tag, length) = (self.read_varint()?, self.read_varint()?);
             self.advance(length)
         })
     }
 
     /// Reads the length of an array. Null counts as empty.
-    fn length(&mut self) -> Option<usize> {
-        Some(match self.is_flexible {
-            true => self.varint()?.saturating_sub(1),
-            false => usize::try_from(self.rest.try_get_i32().ok()?).unwrap_or(0),
+    fn read_array_length(&mut self) -> Option<usize> {
+        Some(match self.is_flexible_version {
+            true => self.read_varint()?.saturating_sub(1),
+            false => usize::try_from(self.unread_bytes.try_get_i32().ok()?).unwrap_or(0),
         })
     }
 
-    fn varint(&mut self) -> Option<usize> {
-        let before = self.rest.len();
-        let value = prost::encoding::decode_varint(&mut self.rest).ok()?;
-        u32::try_from(value).ok().filter(|_| before - self.rest.len() <= 5).map(|value| value as usize)
+    fn read_varint(&mut self) -> Option<usize> {
+        let before = self.unread_bytes.len();
+        let value = prost::encoding::decode_varint(&mut self.unread_bytes).ok()?;
+        u32::try_from(value)
+            .ok()
+            .filter(|_| before - self.unread_bytes.len() <= 5)
+            .map(|value| value as usize)
     }
 
     fn advance(&mut self, bytes: usize) -> Option<()> {
-        self.rest = self.rest.get(bytes..)?;
+        self.unread_bytes = self.unread_bytes.get(bytes..)?;
         Some(())
     }
 }
@@ -99,20 +102,20 @@ impl<'a> LayoutChecker<'a> {
 mod tests {
     use super::{Field::*, *};
 
-    fn accepts(layout: &Field, message: &[u8]) -> bool {
+    fn matches_layout(layout: &Field, message: &[u8]) -> bool {
         LayoutChecker::new(message, 0, false).skip(layout).is_some()
     }
 
     #[test]
     fn an_array_must_have_the_elements_that_it_announces() {
-        assert!(accepts(&List(&Fixed(1)), &[0, 0, 0, 2, 7, 7]));
-        assert!(!accepts(&List(&Fixed(1)), &[0, 0, 0, 3, 7, 7]));
+        assert!(matches_layout(&List(&Fixed(1)), &[0, 0, 0, 2, 7, 7]));
+        assert!(!matches_layout(&List(&Fixed(1)), &[0, 0, 0, 3, 7, 7]));
     }
 
     #[test]
     fn the_number_of_elements_is_limited() {
         let array = |count: usize| [&(count as u32).to_be_bytes()[..], &vec![0; count]].concat();
-        assert!(accepts(&List(&Fixed(1)), &array(ELEMENTS_MAX)));
-        assert!(!accepts(&List(&Fixed(1)), &array(ELEMENTS_MAX + 1)));
+        assert!(matches_layout(&List(&Fixed(1)), &array(ELEMENTS_MAX)));
+        assert!(!matches_layout(&List(&Fixed(1)), &array(ELEMENTS_MAX + 1)));
     }
 }

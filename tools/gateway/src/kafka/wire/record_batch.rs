@@ -54,7 +54,7 @@ pub(in crate::kafka) struct ProducerSequence {
     pub(in crate::kafka) sequence: i32,
 }
 
-pub(super) fn too_large() -> KafkaError {
+pub(super) fn too_large_error() -> KafkaError {
     let text = format!(
         "a batch is limited to {BATCH_RECORDS_MAX} records and {BATCH_BYTES_MAX} bytes after decompression: send \
          smaller batches"
@@ -62,7 +62,7 @@ pub(super) fn too_large() -> KafkaError {
     KafkaError::new(ResponseError::MessageTooLarge, text)
 }
 
-fn invalid(text: impl Into<String>) -> KafkaError {
+fn invalid_batch_error(text: impl Into<String>) -> KafkaError {
     KafkaError::new(ResponseError::InvalidRecord, text)
 }
 
@@ -81,13 +81,13 @@ pub(in crate::kafka) fn producer_sequence(batch: &[u8]) -> Option<ProducerSequen
 pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -> Result<BatchBuilder> {
     let total_bytes = batch.len();
     if total_bytes < HEADER_BYTES || batch[16] != MAGIC {
-        return Err(invalid("expected a record batch in message format 2"));
+        return Err(invalid_batch_error("expected a record batch in message format 2"));
     }
     let (checksum, producer) = (crc32c::crc32c(&batch[CRC_END..]), producer_sequence(&batch));
     let (_base_offset, length, _leader_epoch, _magic) =
         (batch.get_i64(), batch.get_u32(), batch.get_i32(), batch.get_u8());
     if length as usize != total_bytes - LENGTH_END {
-        return Err(invalid("expected exactly one record batch for the partition"));
+        return Err(invalid_batch_error("expected exactly one record batch for the partition"));
     }
     if batch.get_u32() != checksum {
         return Err(KafkaError::new(ResponseError::CorruptMessage, "the checksum of the batch is wrong"));
@@ -97,19 +97,23 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
     let (_producer_id, _epoch, _sequence, count) =
         (batch.get_i64(), batch.get_i16(), batch.get_i32(), batch.get_i32());
     if attributes & TRANSACTION_MASK != 0 {
-        return Err(KafkaError::no_transactions());
+        return Err(KafkaError::transactions_unsupported());
     }
     if count < 1
         || last_offset_delta != count - 1
         || producer.is_some_and(|it| it.epoch < 0 || it.sequence < 0)
     {
-        return Err(invalid("the record count, epoch or sequence number of the batch is invalid"));
+        return Err(invalid_batch_error(
+            "the record count, epoch or sequence number of the batch is invalid",
+        ));
     }
     let records = decompress(attributes & CODEC_MASK, batch, RECORDS_BYTES_MAX)?;
     let (mut builder, mut rest) = (BatchBuilder::new().with_topic(Some(topic)), &records[..]);
     for index in 0..count {
         let record = take_record(&mut rest).ok_or_else(|| {
-            invalid(format!("record {index} is malformed, or has more than {HEADERS_MAX} headers"))
+            invalid_batch_error(format!(
+                "record {index} is malformed, or has more than {HEADERS_MAX} headers"
+            ))
         })?;
         let timestamp = base_timestamp.wrapping_add(record.timestamp_delta);
         if timestamp > now_ms + TIMESTAMP_AHEAD_MS_MAX {
@@ -123,12 +127,12 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
                     what: InvalidRequestPart::Key | InvalidRequestPart::Headers,
                     ..
                 },
-            ) => invalid(format!("record {index}: {rejection}")),
-            _ => too_large(),
+            ) => invalid_batch_error(format!("record {index}: {rejection}")),
+            _ => too_large_error(),
         })?;
     }
     if !rest.is_empty() {
-        return Err(invalid("the batch has more records than its header says"));
+        return Err(invalid_batch_error("the batch has more records than its header says"));
     }
     Ok(builder)
 }
@@ -171,21 +175,21 @@ impl KafkaRecord<'_> {
 fn take_record<'a>(rest: &mut &'a [u8]) -> Option<KafkaRecord<'a>> {
     let body = &mut take_bytes(rest)??;
     let (_attributes, timestamp_delta, _offset_delta) =
-        (body.try_get_u8().ok()?, take_int(body)?, take_int(body)?);
+        (body.try_get_u8().ok()?, take_varint(body)?, take_varint(body)?);
     let (key, value) = (take_bytes(body)?, take_bytes(body)?);
-    let count = usize::try_from(take_int(body)?).ok().filter(|count| *count <= HEADERS_MAX)?;
+    let count = usize::try_from(take_varint(body)?).ok().filter(|count| *count <= HEADERS_MAX)?;
     let headers = (0..count).map(|_| Some((take_bytes(body)??, take_bytes(body)?.unwrap_or_default())));
     let headers = headers.collect::<Option<_>>()?;
     body.is_empty().then_some(KafkaRecord { timestamp_delta, key, value, headers })
 }
 
-fn take_int(rest: &mut &[u8]) -> Option<i64> {
+fn take_varint(rest: &mut &[u8]) -> Option<i64> {
     decode_varint(rest).ok().map(|zigzag| (zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
 }
 
 /// Returns `None` if the array is malformed, and `Some(None)` if it is null.
 fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
-    match take_int(rest)? {
+    match take_varint(rest)? {
         -1 => Some(None),
         length => rest.split_off(..usize::try_from(length).ok()?).map(Some),
     }
@@ -207,7 +211,7 @@ mod tests {
     fn to_kafka(records: &[Record]) -> Vec<u8> {
         let (mut builder, mut encoder) = (BatchBuilder::new(), RecordEncoder::default());
         records.iter().for_each(|record| builder.push(record).unwrap());
-        encoder.extend(Offset(7), seal(builder).records().borrowed().map(Result::unwrap), usize::MAX);
+        encoder.extend(Offset(7), seal(builder).records().into_borrowed().map(Result::unwrap), usize::MAX);
         encoder.finish().into()
     }
 
@@ -216,7 +220,7 @@ mod tests {
         Ok(seal(builder).records().map(|record| Record { topic: None, ..record.unwrap() }).collect())
     }
 
-    fn samples() -> [Record; 4] {
+    fn sample_records() -> [Record; 4] {
         [
             Record::new("plain").with_timestamp(1000),
             Record::new("").with_key("").with_timestamp(5),
@@ -227,12 +231,12 @@ mod tests {
 
     #[test]
     fn records_survive_both_conversions() {
-        assert_eq!(from_kafka(to_kafka(&samples())).unwrap(), samples());
+        assert_eq!(from_kafka(to_kafka(&sample_records())).unwrap(), sample_records());
     }
 
     #[test]
     fn a_flipped_bit_and_a_future_timestamp_are_rejected() {
-        let mut flipped = to_kafka(&samples());
+        let mut flipped = to_kafka(&sample_records());
         flipped[HEADER_BYTES + 8] ^= 1;
         assert_eq!(from_kafka(flipped), Err(ResponseError::CorruptMessage));
         let future = Record::new("x").with_timestamp(TIMESTAMP_AHEAD_MS_MAX + 1);

@@ -12,25 +12,25 @@ use super::record_batch::{CRC_END, HEADER_BYTES, LENGTH_END, MAGIC};
 #[derive(Debug, Default)]
 pub(in crate::kafka) struct RecordEncoder {
     bytes: Vec<u8>,
-    open: Option<OpenBatch>,
+    open_batch: Option<OpenBatch>,
 }
 
 /// The last batch, whose header is not written yet.
 #[derive(Clone, Copy, Debug)]
 struct OpenBatch {
     /// The position of the header in the buffer.
-    start: usize,
-    first: Offset,
-    count: u32,
+    header_position: usize,
+    first_offset: Offset,
+    record_count: u32,
     base_timestamp: i64,
     max_timestamp: i64,
 }
 
 impl OpenBatch {
     /// Returns whether the batch can hold a record. A distant timestamp starts a new batch, so the deltas stay short.
-    fn accepts(&self, offset: Offset, timestamp: i64) -> bool {
-        offset == self.first.plus(self.count.into())
-            && (self.count as usize) < BATCH_RECORDS_MAX
+    fn can_hold_record(&self, offset: Offset, timestamp: i64) -> bool {
+        offset == self.first_offset.plus(self.record_count.into())
+            && (self.record_count as usize) < BATCH_RECORDS_MAX
             && timestamp.abs_diff(self.base_timestamp) <= i32::MAX as u64
 // Sarama adds the deltas to the year 1 if the base is negative.
 && (timestamp < 0) == (self.base_timestamp < 0)
@@ -39,7 +39,7 @@ impl OpenBatch {
 
 impl RecordEncoder {
     /// Returns the size of the batches in bytes.
-    pub(in crate::kafka) fn len(&self) -> usize {
+    pub(in crate::kafka) fn len_bytes(&self) -> usize {
         self.bytes.len()
     }
 
@@ -54,12 +54,12 @@ impl RecordEncoder {
         records: impl Iterator<Item = RecordRef<'a>>,
         limit: usize,
     ) -> bool {
-        let (len, open) = (self.bytes.len(), self.open);
+        let (len, open) = (self.bytes.len(), self.open_batch);
         for (offset, record) in (first.0..).zip(records) {
             self.push(Offset(offset), &record);
             if self.bytes.len() > limit {
                 self.bytes.truncate(len);
-                self.open = open;
+                self.open_batch = open;
                 return false;
             }
         }
@@ -73,34 +73,43 @@ impl RecordEncoder {
 
     fn push(&mut self, offset: Offset, record: &RecordRef<'_>) {
         let timestamp = record.timestamp;
-        if !self.open.is_some_and(|batch| batch.accepts(offset, timestamp)) {
+        if !self.open_batch.is_some_and(|batch| batch.can_hold_record(offset, timestamp)) {
             self.close_batch();
         }
-        let batch = self.open.get_or_insert_with(|| {
-            let start = self.bytes.len();
+        let batch = self.open_batch.get_or_insert_with(|| {
+            let header_position = self.bytes.len();
             self.bytes.put_bytes(0, HEADER_BYTES);
-            OpenBatch { start, first: offset, count: 0, base_timestamp: timestamp, max_timestamp: timestamp }
+            OpenBatch {
+                header_position,
+                first_offset: offset,
+                record_count: 0,
+                base_timestamp: timestamp,
+                max_timestamp: timestamp,
+            }
         });
-        put_record(&mut self.bytes, record, timestamp - batch.base_timestamp, batch.count.into());
-        (batch.count, batch.max_timestamp) = (batch.count + 1, batch.max_timestamp.max(timestamp));
+        put_record(&mut self.bytes, record, timestamp - batch.base_timestamp, batch.record_count.into());
+        (batch.record_count, batch.max_timestamp) =
+            (batch.record_count + 1, batch.max_timestamp.max(timestamp));
     }
 
     fn close_batch(&mut self) {
-        let Some(OpenBatch { start, first, count, base_timestamp, max_timestamp }) = self.open.take() else {
+        let Some(OpenBatch { header_position, first_offset, record_count, base_timestamp, max_timestamp }) =
+            self.open_batch.take()
+        else {
             return;
         };
-        let batch = &mut self.bytes[start..];
+        let batch = &mut self.bytes[header_position..];
         let mut covered = &mut batch[CRC_END..];
         covered.put_i16(0);
-        covered.put_u32(count - 1);
+        covered.put_u32(record_count - 1);
         covered.put_i64(base_timestamp);
         covered.put_i64(max_timestamp);
         // The producer id, its epoch and the sequence number are all -1.
         covered.put_bytes(0xff, 14);
-        covered.put_u32(count);
+        covered.put_u32(record_count);
         let (length, checksum) = (batch.len() - LENGTH_END, crc32c::crc32c(&batch[CRC_END..]));
         let mut prefix = &mut batch[..CRC_END];
-        prefix.put_u64(first.0);
+        prefix.put_u64(first_offset.0);
         prefix.put_u32(length as u32);
         prefix.put_i32(-1);
         prefix.put_u8(MAGIC);
@@ -112,14 +121,17 @@ fn put_record(out: &mut Vec<u8>, record: &RecordRef<'_>, timestamp_delta: i64, o
     let (header_count, header_bytes) = record.headers().fold((0, 0), |(count, bytes), (name, value)| {
         (count + 1, bytes + bytes_len(Some(name)) + bytes_len(Some(value)))
     });
-    let integer_bytes = int_len(timestamp_delta) + int_len(offset_delta) + int_len(header_count);
-    put_int(out, (1 + integer_bytes + bytes_len(record.key) + bytes_len(record.value) + header_bytes) as i64);
+    let integer_bytes = varint_len(timestamp_delta) + varint_len(offset_delta) + varint_len(header_count);
+    put_varint(
+        out,
+        (1 + integer_bytes + bytes_len(record.key) + bytes_len(record.value) + header_bytes) as i64,
+    );
     out.push(0);
-    put_int(out, timestamp_delta);
-    put_int(out, offset_delta);
+    put_varint(out, timestamp_delta);
+    put_varint(out, offset_delta);
     put_bytes(out, record.key);
     put_bytes(out, record.value);
-    put_int(out, header_count);
+    put_varint(out, header_count);
     for (name, value) in record.headers() {
         put_bytes(out, Some(name));
         put_bytes(out, Some(value));
@@ -130,12 +142,12 @@ fn zigzag(value: i64) -> u64 {
     (value << 1 ^ value >> 63) as u64
 }
 
-fn int_len(value: i64) -> usize {
+fn varint_len(value: i64) -> usize {
     encoded_len_varint(zigzag(value))
 }
 
 /// `prost` has this loop too, but its `BufMut::put_u8` is a call for each byte.
-fn put_int(out: &mut Vec<u8>, value: i64) {
+fn put_varint(out: &mut Vec<u8>, value: i64) {
     let mut rest = zigzag(value);
     while rest >= 0x80 {
         out.push(rest as u8 | 0x80);
@@ -145,11 +157,11 @@ fn put_int(out: &mut Vec<u8>, value: i64) {
 }
 
 fn bytes_len(bytes: Option<&[u8]>) -> usize {
-    bytes.map_or(1, |bytes| int_len(bytes.len() as i64) + bytes.len())
+    bytes.map_or(1, |bytes| varint_len(bytes.len() as i64) + bytes.len())
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
-    put_int(out, bytes.map_or(-1, |bytes| bytes.len() as i64));
+    put_varint(out, bytes.map_or(-1, |bytes| bytes.len() as i64));
     out.extend_from_slice(bytes.unwrap_or_default());
 }
 
@@ -167,11 +179,11 @@ mod tests {
         let mut builder = BatchBuilder::new();
         timestamps.iter().for_each(|timestamp| builder.push_value(None, b"value", *timestamp).unwrap());
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0))).unwrap();
-        encoder.extend(Offset(first), batch.records().borrowed().map(Result::unwrap), limit)
+        encoder.extend(Offset(first), batch.records().into_borrowed().map(Result::unwrap), limit)
     }
 
     /// Returns the offsets and timestamps of each batch.
-    fn batches(encoder: RecordEncoder) -> Vec<Vec<(i64, i64)>> {
+    fn decode_batches(encoder: RecordEncoder) -> Vec<Vec<(i64, i64)>> {
         let batches = RecordBatchDecoder::decode_all(&mut encoder.finish()).unwrap();
         batches
             .iter()
@@ -186,7 +198,7 @@ mod tests {
         assert!(extend(&mut encoder, 9, &[20, distant], usize::MAX));
         assert!(extend(&mut encoder, 11, &[-1, 5], usize::MAX));
         let offsets =
-            batches(encoder).into_iter().map(|batch| Vec::from_iter(batch.into_iter().map(|it| it.0)));
+            decode_batches(encoder).into_iter().map(|batch| Vec::from_iter(batch.into_iter().map(|it| it.0)));
         assert_eq!(Vec::from_iter(offsets), [vec![7, 8, 9], vec![10], vec![11], vec![12]]);
     }
 
@@ -194,9 +206,9 @@ mod tests {
     fn records_that_exceed_the_limit_leave_no_trace() {
         let mut encoder = RecordEncoder::default();
         assert!(extend(&mut encoder, 0, &[1], usize::MAX));
-        let limit = encoder.len() + HEADER_BYTES;
+        let limit = encoder.len_bytes() + HEADER_BYTES;
         assert!(!extend(&mut encoder, 1, &[2, 1 << 40], limit));
         assert!(extend(&mut encoder, 1, &[3], limit));
-        assert_eq!(batches(encoder), [[(0, 1), (1, 3)]]);
+        assert_eq!(decode_batches(encoder), [[(0, 1), (1, 3)]]);
     }
 }

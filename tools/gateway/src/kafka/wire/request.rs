@@ -26,7 +26,7 @@ macro_rules! apis {
 
         const VERSIONS: &[(ApiKey, i16, i16)] = &[$((ApiKey::$api, $min, $max)),*];
 
-        fn layout(api: ApiKey, version: i16) -> Option<&'static Field> {
+        fn request_layout(api: ApiKey, version: i16) -> Option<&'static Field> {
             match (api, version) {
                 $((ApiKey::$api, $min..=$max) => Some(const { &Struct(&$layout) }),)*
                 _ => None,
@@ -121,7 +121,7 @@ pub(in crate::kafka) struct RequestHeader {
 
 impl RequestHeader {
     /// Encodes the response to this request, with its length prefix.
-    pub(in crate::kafka) fn respond<R: Encodable + HeaderVersion>(
+    pub(in crate::kafka) fn encode_response<R: Encodable + HeaderVersion>(
         &self,
         response: &R,
     ) -> Result<Bytes, ProtocolError> {
@@ -148,7 +148,7 @@ pub(in crate::kafka) fn decode(mut frame: Bytes) -> Result<(RequestHeader, Optio
     let header = RequestHeader { version, correlation_id, client_id };
     let unsupported = || ProtocolError::Unsupported { key, version };
     let api = ApiKey::try_from(key).map_err(|()| unsupported())?;
-    let layout = match layout(api, version) {
+    let layout = match request_layout(api, version) {
         Some(layout) => layout,
         None if api == ApiKey::ApiVersions => return Ok((RequestHeader { version: 0, ..header }, None)),
         None => return Err(unsupported()),
@@ -156,10 +156,14 @@ pub(in crate::kafka) fn decode(mut frame: Bytes) -> Result<(RequestHeader, Optio
     let mut checker = LayoutChecker::new(&frame, version, api.request_header_version(version) == 2);
     // The tagged fields of the header.
     checker.skip(&Struct(&[])).ok_or(ProtocolError::Malformed)?;
-    let mut body = frame.slice(frame.len() - checker.remaining()..);
+    let mut body = frame.slice(frame.len() - checker.remaining_bytes()..);
     checker.skip(layout).ok_or(ProtocolError::Malformed)?;
     let request = decode_body(api, version, &mut body).ok_or(ProtocolError::Malformed)?;
-    debug_assert_eq!(body.len(), checker.remaining(), "the layout of {api:?} {version} matches its decoder");
+    debug_assert_eq!(
+        body.len(),
+        checker.remaining_bytes(),
+        "the layout of {api:?} {version} matches its decoder"
+    );
     Ok((header, Some(request)))
 }
 
