@@ -1,19 +1,15 @@
 #!/usr/bin/env bash
-# quinn: if the application sends more slowly than the path allows, the window of BBR grows with every byte sent.
+# quinn: if the application sends more slowly than the path allows, the window of BBR grows with every byte sent
 #
-# Versions: quinn-proto 0.11.19, the protocol implementation of quinn 0.11.12. It marks BBR as experimental.
-# Prerequisites: Cargo and a C compiler.
-#
-# Expected: the congestion window stays within a small multiple of the bandwidth-delay product. That is 625 kB on the
-# simulated path, which has 100 Mbit/s and a round trip of 50 ms.
-# Observed: with a steady 500 kB/s from the start of the connection, the window follows the total of all bytes sent:
-#
-#   window in kB after 5, 10, 15 and 20 MB: Cubic [47, 47, 47, 47], BBR [5379, 10543, 15707, 20870]
-#
-# The pull request quinn-rs/quinn#2798 describes the causes.
-#
-# Impact: on a long-lived connection with light traffic, the congestion window no longer limits a later burst.
-# Workaround: use the default controller, Cubic, or wrap BBR in a congestion::Controller that caps the window.
+# Seen with  quinn-proto 0.11.19, the protocol implementation of quinn 0.11.12. It marks BBR as experimental. Needs
+#            Cargo and a C compiler.
+# Expected   The congestion window stays within a small multiple of the bandwidth-delay product. That is 625 kB on the
+#            simulated path, which has 100 Mbit/s and a round trip of 50 ms.
+# Seen       With a steady 500 kB/s from the start of the connection, the window follows the total of all bytes sent:
+#              window in kB after 5, 10, 15 and 20 MB: Cubic [47, 47, 47, 47], BBR [5379, 10543, 15707, 20870]
+#            The pull request quinn-rs/quinn#2798 describes the causes.
+# Matters    On a long-lived connection with light traffic, the congestion window no longer limits a later burst.
+# Do         Use the default controller, Cubic, or wrap BBR in a congestion::Controller that caps the window.
 set -euo pipefail
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

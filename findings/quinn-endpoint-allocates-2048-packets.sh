@@ -1,19 +1,17 @@
 #!/usr/bin/env bash
-# quinn: on Linux, each endpoint allocates a receive buffer for 2,048 packets of the maximum size.
+# quinn: on Linux, each endpoint allocates a receive buffer for 2,048 packets of the maximum size
 #
-# Versions: quinn 0.11.12.
-# Prerequisites: Cargo, a C compiler, and a kernel with UDP generic receive offload (GRO; Linux 5.0 or later).
-#
-# Expected: an endpoint needs at most 2 MiB, because one system call returns 32 datagrams of at most 64 KiB.
-# Observed: each of the 32 datagrams has room for 64 packets, so the buffer grows with `max_udp_payload_size`:
-#
-#   payload 1472: 3014656 bytes
-#   payload 9000: 18432000 bytes
-#   payload 65527: 134199296 bytes
-#
-# Impact: the pages are resident if the allocator has to zero them, which it does when it reuses memory. A program that
-# allows jumbo frames, and opens an endpoint for each connection attempt, then grows by 18 MB for each one.
-# Workaround: share one endpoint, or wrap the socket and lower `AsyncUdpSocket::max_receive_segments`.
+# Seen with  quinn 0.11.12. Needs Cargo, a C compiler, and a kernel with UDP generic receive offload (GRO; Linux 5.0 or
+#            later).
+# Expected   An endpoint needs at most 2 MiB, because one system call returns 32 datagrams of at most 64 KiB.
+# Seen       Each of the 32 datagrams has room for 64 packets, so the buffer grows with `max_udp_payload_size`:
+#              payload 1472: 3014656 bytes
+#              payload 9000: 18432000 bytes
+#              payload 65527: 134199296 bytes
+# Matters    The pages are resident if the allocator has to zero them, which it does when it reuses memory. A program
+#            that allows jumbo frames, and opens an endpoint for each connection attempt, then grows by 18 MB for each
+#            one.
+# Do         Share one endpoint, or wrap the socket and lower `AsyncUdpSocket::max_receive_segments`.
 set -euo pipefail
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -1,22 +1,18 @@
 #!/usr/bin/env bash
-# quinn: with send_fairness(false), a stream that has started to send holds up streams with a higher priority.
+# quinn: with send_fairness(false), a stream that has started to send holds up streams with a higher priority
 #
-# Versions: quinn-proto 0.11.19, the protocol implementation of quinn 0.11.12.
-# Prerequisites: Cargo and a C compiler.
-#
-# Expected: the documentation of send_fairness says that it matters only among streams of equal priority, and that a
-# higher priority always wins. An urgent message therefore waits only for the packets that have already been sent.
-# Observed: the stream that has started keeps its turn until its buffer is empty. The script writes 1 MB to a stream
-# with priority 0, and then six bytes to a stream with priority 1, in simulated time:
-#
-#   fairness true , head start 1 ms: urgent message after 11693 bulk bytes
-#   fairness false, head start 0 ms: urgent message after 1163 bulk bytes
-#   fairness false, head start 1 ms: urgent message after 1000000 bulk bytes
-#
-# A comment in PendingStreamsQueue::push_pending shows that this is intended, to reduce fragmentation.
-#
-# Impact: heartbeats and other control messages wait behind bulk data, and can time out on a slow link.
-# Workaround: keep the default, send_fairness(true).
+# Seen with  quinn-proto 0.11.19, the protocol implementation of quinn 0.11.12. Needs Cargo and a C compiler.
+# Expected   The documentation of send_fairness says that it matters only among streams of equal priority, and that a
+#            higher priority always wins. An urgent message therefore waits only for the packets that have already been
+#            sent.
+# Seen       The stream that has started keeps its turn until its buffer is empty. The script writes 1 MB to a stream
+#            with priority 0, and then six bytes to a stream with priority 1, in simulated time:
+#              fairness true , head start 1 ms: urgent message after 11693 bulk bytes
+#              fairness false, head start 0 ms: urgent message after 1163 bulk bytes
+#              fairness false, head start 1 ms: urgent message after 1000000 bulk bytes
+#            A comment in PendingStreamsQueue::push_pending shows that this is intended, to reduce fragmentation.
+# Matters    Heartbeats and other control messages wait behind bulk data, and can time out on a slow link.
+# Do         Keep the default, send_fairness(true).
 set -euo pipefail
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -1,33 +1,28 @@
 #!/usr/bin/env bash
-# quinn: with a reduced ACK frequency, raising only one loss threshold does not help on a path that reorders packets.
+# quinn: with a reduced ACK frequency, raising only one loss threshold does not help on a path that reorders packets
 #
-# Versions: quinn-proto 0.11.19, the protocol implementation of quinn 0.11.12.
-# Prerequisites: Cargo and a C compiler.
-#
-# The simulated path has 100 Mbit/s and a round trip of 50 ms. It delays each packet by another 0 to 2 ms, and loses
-# none. The congestion controller is the default, Cubic. The ACK frequency has an ack_eliciting_threshold of 10.
-#
-# Expected: raising packet_threshold is enough, because the default time_threshold of 9/8 allows for about 6 ms.
-# Observed: quinn still declares packets lost, and uses less than 1 % of the link until time_threshold is raised too.
-# The second column is the reordering_threshold of AckFrequencyConfig. A dash means no AckFrequencyConfig.
-#
-#      jitter  reordering  packet   time   MB/s  declared lost
-#        0 us           2       3  1.125  11.40              0    control: no reordering
-#     2000 us           2       3  1.125   0.06            223    the default thresholds
-#     2000 us           2    1000  1.125   0.07            236
-#     2000 us           2       3    1.5   0.12            116
-#     2000 us           2    1000    1.5  11.36              0    both raised
-#     2000 us         999    1000  1.125   0.22             97    packet_threshold - 1, as the documentation advises
-#     2000 us           1    1000  1.125  11.44              8
-#     2000 us           -       3  1.125   0.20             58
-#     2000 us           -    1000  1.125  11.45              3
-#
-# The likely cause: with a reordering_threshold above 1, the arrival of a late packet does not trigger an immediate ACK.
-# The ACK may wait for 25 ms, and the sender's loss timer expires first.
-#
-# Impact: a transfer is over 100 times slower than the path allows, and the obvious setting has no effect.
-# Workaround: raise both thresholds. Or raise packet_threshold, and set reordering_threshold to 1 or leave the ACK
-# frequency unconfigured. Higher thresholds delay the detection of real losses.
+# Seen with  quinn-proto 0.11.19, the protocol implementation of quinn 0.11.12. Needs Cargo and a C compiler.
+#            The simulated path has 100 Mbit/s and a round trip of 50 ms. It delays each packet by another 0 to 2 ms,
+#            and loses none. The congestion controller is the default, Cubic. The ACK frequency has an
+#            ack_eliciting_threshold of 10.
+# Expected   Raising packet_threshold is enough, because the default time_threshold of 9/8 allows for about 6 ms.
+# Seen       quinn still declares packets lost, and uses less than 1 % of the link until time_threshold is raised too.
+#            The second column is the reordering_threshold of AckFrequencyConfig. A dash means no AckFrequencyConfig.
+#               jitter  reordering  packet   time   MB/s  declared lost
+#                 0 us           2       3  1.125  11.40              0    control: no reordering
+#              2000 us           2       3  1.125   0.06            223    the default thresholds
+#              2000 us           2    1000  1.125   0.07            236
+#              2000 us           2       3    1.5   0.12            116
+#              2000 us           2    1000    1.5  11.36              0    both raised
+#              2000 us         999    1000  1.125   0.22             97    packet_threshold - 1, as documented
+#              2000 us           1    1000  1.125  11.44              8
+#              2000 us           -       3  1.125   0.20             58
+#              2000 us           -    1000  1.125  11.45              3
+#            The likely cause: with a reordering_threshold above 1, the arrival of a late packet does not trigger an
+#            immediate ACK. The ACK may wait for 25 ms, and the sender's loss timer expires first.
+# Matters    A transfer is over 100 times slower than the path allows, and the obvious setting has no effect.
+# Do         Raise both thresholds. Or raise packet_threshold, and set reordering_threshold to 1 or leave the ACK
+#            frequency unconfigured. Higher thresholds delay the detection of real losses.
 set -euo pipefail
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -1,17 +1,15 @@
 #!/usr/bin/env bash
-# raft 0.7.0 does not build if the variable PROTOC names a current protoc.
+# raft 0.7.0 does not build if the variable PROTOC names a current protoc
 #
-# Versions: raft 0.7.0, raft-proto 0.7.0, protobuf-build 0.14.1, and the protoc of grpcio-tools 1.86.0.
-# Prerequisites: Cargo, and Python with venv, on Linux x86-64 or ARM64.
-#
-# Expected: PROTOC selects the compiler, as it does for prost and tonic. Any version since 3.1 works.
-# Observed: the build script accepts only the major version 3, and current releases of protoc have two-digit major
-# versions. With the same protoc in PATH, the build falls back to a bundled protoc and succeeds. With PROTOC it fails:
-#
-#   PROTOC version not usable
-#
-# Impact: a project that sets PROTOC for tonic cannot depend on raft.
-# Workaround: unset PROTOC and put protoc into PATH, or replace raft-proto with [patch].
+# Seen with  raft 0.7.0, raft-proto 0.7.0, protobuf-build 0.14.1, and the protoc of grpcio-tools 1.86.0. Needs Cargo,
+#            and Python with venv, on Linux x86-64 or ARM64.
+# Expected   PROTOC selects the compiler, as it does for prost and tonic. Any version since 3.1 works.
+# Seen       The build script accepts only the major version 3, and current releases of protoc have two-digit major
+#            versions. With the same protoc in PATH, the build falls back to a bundled protoc and succeeds. With PROTOC
+#            it fails:
+#              PROTOC version not usable
+# Matters    A project that sets PROTOC for tonic cannot depend on raft.
+# Do         Unset PROTOC and put protoc into PATH, or replace raft-proto with [patch].
 set -euo pipefail
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

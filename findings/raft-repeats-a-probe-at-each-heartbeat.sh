@@ -1,23 +1,20 @@
 #!/usr/bin/env bash
-# raft (raft-rs) repeats a probe with all its entries at each heartbeat response, while the first is still in transit.
+# raft (raft-rs) repeats a probe with all its entries at each heartbeat response, while the first is still in transit
 #
-# Versions: raft 0.7.0, raft-proto 0.7.0, protobuf-build 0.14.1.
-# Prerequisites: Cargo, on Linux x86-64 or ARM64. protobuf-build brings its own protoc.
-#
-# Expected: on a link that loses nothing, a follower that lacks 3 MB is sent about 3 MB. The documentation of Progress
-# limits probes to one per heartbeat interval, which reads like a protection for a slow follower.
-# Observed: that limit holds, but each probe is a full message. If heartbeats overtake entries, as they can on a
-# separate connection or stream, a copy is queued in every interval until the first is acknowledged. In simulated time,
-# with a heartbeat every 100 ms, the leader sends seven times the backlog:
-#
-#   100 Mbit/s, 1000 kB per message, heartbeats overtake: probe sent  1 times,  3.0 MB in  0.3 s
-#     4 Mbit/s, 1000 kB per message, heartbeats in order: probe sent  1 times,  3.0 MB in  6.0 s
-#     4 Mbit/s,   32 kB per message, heartbeats overtake: probe sent  1 times,  3.0 MB in  6.0 s
-#     4 Mbit/s, 1000 kB per message, heartbeats overtake: probe sent 20 times, 21.8 MB in 43.6 s
-#
-# Impact: a follower on a slow link takes many times longer to catch up, because new entries queue behind the copies.
-# Workaround: choose max_size_per_msg so that a message is acknowledged within one heartbeat interval, or send
-# heartbeats and entries through the same queue, where heartbeats then wait for the entries.
+# Seen with  raft 0.7.0, raft-proto 0.7.0, protobuf-build 0.14.1. Needs Cargo, on Linux x86-64 or ARM64. protobuf-build
+#            brings its own protoc.
+# Expected   On a link that loses nothing, a follower that lacks 3 MB is sent about 3 MB. The documentation of Progress
+#            limits probes to one per heartbeat interval, which reads like a protection for a slow follower.
+# Seen       That limit holds, but each probe is a full message. If heartbeats overtake entries, as they can on a
+#            separate connection or stream, a copy is queued in every interval until the first is acknowledged. In
+#            simulated time, with a heartbeat every 100 ms, the leader sends seven times the backlog:
+#              100 Mbit/s, 1000 kB per message, heartbeats overtake: probe sent  1 times,  3.0 MB in  0.3 s
+#                4 Mbit/s, 1000 kB per message, heartbeats in order: probe sent  1 times,  3.0 MB in  6.0 s
+#                4 Mbit/s,   32 kB per message, heartbeats overtake: probe sent  1 times,  3.0 MB in  6.0 s
+#                4 Mbit/s, 1000 kB per message, heartbeats overtake: probe sent 20 times, 21.8 MB in 43.6 s
+# Matters    A follower on a slow link takes many times longer to catch up, because new entries queue behind the copies.
+# Do         Choose max_size_per_msg so that a message is acknowledged within one heartbeat interval, or send heartbeats
+#            and entries through the same queue, where heartbeats then wait for the entries.
 set -euo pipefail
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -1,19 +1,17 @@
 #!/usr/bin/env bash
-# x509-cert 0.2.5 cannot decode a valid certificate that has an extension with certain OIDs.
+# x509-cert 0.2.5 cannot decode a valid certificate that has an extension with certain OIDs
 #
-# Versions: x509-cert 0.2.5, const-oid 0.9.6, rustls-webpki 0.103.17, rcgen 0.14.12.
-# Prerequisites: Cargo and a C compiler.
-#
-# Expected: a non-critical extension with an unknown OID is kept or ignored (RFC 5280, section 4.2).
-# Observed: the whole certificate fails to decode if the second arc of the OID exceeds 39, as in the example arc 2.999,
-# or if an arc exceeds 32 bits, as in the OIDs that are derived from UUIDs (2.25.N). webpki accepts both certificates.
-#
-#   [1, 3, 6, 1, 4, 1, 32473, 1]: webpki true, x509-cert true
-#   [2, 999, 1]: webpki true, x509-cert false
-#   [2, 25, 18446744073709551615]: webpki true, x509-cert false
-#
-# Impact: a server that verifies with rustls and reads the subject with x509-cert accepts a client, and finds no name.
-# Workaround: split the TBSCertificate into `AnyRef` fields, and decode only the ones that you need.
+# Seen with  x509-cert 0.2.5, const-oid 0.9.6, rustls-webpki 0.103.17, rcgen 0.14.12. Needs Cargo and a C compiler.
+# Expected   A non-critical extension with an unknown OID is kept or ignored (RFC 5280, section 4.2).
+# Seen       The whole certificate fails to decode if the second arc of the OID exceeds 39, as in the example arc 2.999,
+#            or if an arc exceeds 32 bits, as in the OIDs that are derived from UUIDs (2.25.N). webpki accepts both
+#            certificates.
+#              [1, 3, 6, 1, 4, 1, 32473, 1]: webpki true, x509-cert true
+#              [2, 999, 1]: webpki true, x509-cert false
+#              [2, 25, 18446744073709551615]: webpki true, x509-cert false
+# Matters    A server that verifies with rustls and reads the subject with x509-cert accepts a client, and finds no
+#            name.
+# Do         Split the TBSCertificate into `AnyRef` fields, and decode only the ones that you need.
 set -euo pipefail
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
