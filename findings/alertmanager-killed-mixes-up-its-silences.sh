@@ -1,26 +1,20 @@
 #!/usr/bin/env bash
 # Alertmanager: after a crash, an alert that was silenced calls people, and one that is no longer silenced does not
 #
-# Seen with  Alertmanager 0.25.0. Needs curl. Installs Debian's package prometheus-alertmanager if it is missing (as root).
+# Seen with  Alertmanager 0.25.0. Needs Go and curl.
 # Expected   When Alertmanager has confirmed that a silence begins or ends, this is still so after a crash.
-# Seen       Alertmanager writes its silences to the disk only every 15 minutes, and when it is stopped. After a crash it goes
-#            back to what it had written last: the new silence is gone, and the one that somebody ended is there again. It
-#            has also forgotten which messages it has sent, and sends one again.
+# Seen       Alertmanager writes its silences to the disk only every 15 minutes, and when it is stopped. After a crash
+#            it goes back to what it had written last: the new silence is gone, and the one that somebody ended is there
+#            again. It has also forgotten which messages it has sent, and sends one again.
 # Matters    The silence that comes back can last for days, and nobody hears of the trouble that it hides.
 # Do         Start it with --data.maintenance-interval=1s. This script does that at the end.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -KILL $(jobs -p) 2> /dev/null; wait 2> /dev/null; rm -rf "$work"' EXIT
-command -v prometheus-alertmanager > /dev/null ||
-  { apt-get -qq update; apt-get -qq -y install prometheus-alertmanager > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 0.25.0 prometheus-alertmanager --version
-prometheus-alertmanager --version 2>&1 | sed -n "s, (.*,,p"
 cd "$work"
+GOBIN=$work/bin go install github.com/prometheus/alertmanager/cmd/...@v0.25.0 2> go.log || { cat go.log; exit 1; }
+PATH=$work/bin:$PATH
 
 # The receiver of the messages stands for somebody's telephone. It notes the name of each alert.
 cat > telephone.py << 'PYTHON'
@@ -50,7 +44,7 @@ port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).g
 tool() { timeout 20 amtool --alertmanager.url="http://127.0.0.1:$port" "$@"; }
 # start [OPTION]: starts Alertmanager, and waits until it is ready.
 start() {
-  prometheus-alertmanager --config.file=alertmanager.yml --storage.path=data --cluster.listen-address= \
+  alertmanager --config.file=alertmanager.yml --storage.path=data --cluster.listen-address= \
     --web.listen-address="127.0.0.1:$port" "$@" 2>> log & process=$!
   timeout 30 sh -c "until curl -sf 127.0.0.1:$port/-/ready; do sleep 0.1; done" > /dev/null
 }

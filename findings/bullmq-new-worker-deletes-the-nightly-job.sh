@@ -1,31 +1,28 @@
 #!/usr/bin/env bash
 # BullMQ: a nightly job that waits for a free worker is deleted when another worker starts
 #
-# Seen with  BullMQ 6.7.12, Redis 7.0.15. Needs Node with npm. Installs Debian's package redis-server if it is missing (as root).
-# Expected   Each worker calls upsertJobScheduler when it starts, so that the schedule is there. That changes nothing if the
-#            schedule is there already. If all workers are busy at the time of the job, it runs as soon as one is free.
-# Seen       It runs late if nothing else happens. But if another worker starts before that, by hand, by a deployment or by
-#            autoscaling, its call deletes the waiting job and plans the next one for tomorrow. The new worker is free, and has
-#            nothing to do. The same call deletes a job whose time came while no worker was running.
+# Seen with  BullMQ 6.7.12, Redis 7.2.11. Needs micromamba and Node with npm.
+# Expected   Each worker calls upsertJobScheduler when it starts, so that the schedule is there. That changes nothing if
+#            the schedule is there already. If all workers are busy at the time of the job, it runs as soon as one is
+#            free.
+# Seen       It runs late if nothing else happens. But if another worker starts before that, by hand, by a deployment or
+#            by autoscaling, its call deletes the waiting job and plans the next one for tomorrow. The new worker is
+#            free, and has nothing to do. The same call deletes a job whose time came while no worker was running.
 # Matters    The invoices, the backup or the report of that night are missing. There is no failed job and no error.
-# Do         Call upsertJobScheduler only if getJobScheduler does not find the schedule or finds another pattern, as the last run
-#            of this script does.
+# Do         Call upsertJobScheduler only if getJobScheduler does not find the schedule or finds another pattern, as the
+#            last run of this script does.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-command -v redis-server > /dev/null || { apt-get -qq update; apt-get -qq -y install redis-server > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 7.0.15 redis-server --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge redis-server=7.2.11
+PATH=$work/conda/bin:$PATH
 npm install --silent bullmq@6.7.12 ioredis@6.2.0
 redis-server --port 0 --unixsocket "$work/redis" --save '' > redis.log &
 
-# The first worker is given no pattern. It plans the report for a time in eight seconds, and makes a video until the file "video"
-# is gone.
+# The first worker is given no pattern. It plans the report for a time in eight seconds, and makes a video until the
+# file "video" is gone.
 cat > worker.js << 'JAVASCRIPT'
 const { Queue, Worker } = require('bullmq')
 const { existsSync } = require('fs')

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # celery beat: if Redis is away for some seconds at three o'clock, the nightly task waits until the next night
 #
-# Seen with  Celery 5.7.0, Redis 7.0.15. Installs Debian's package redis-server if it is missing (as root).
+# Seen with  Celery 5.7.0, Redis 7.2.11. Needs micromamba.
 # Expected   If Redis restarts at the time of a nightly task, beat sends the task when Redis is back.
 # Seen       beat tries for less than a second, writes an error into its log, and counts the task as sent. It goes on
 #            with its other tasks, and sends this one the next night.
@@ -12,13 +12,9 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait 2> /dev/null; rm -rf "$work"' EXIT
-command -v redis-server > /dev/null || { apt-get -qq update; apt-get -qq -y install redis-server > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 7.0.15 redis-server --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge redis-server=7.2.11
+PATH=$work/conda/bin:$PATH
 python3 -m venv venv
 venv/bin/pip -q --disable-pip-version-check install 'celery[redis]==5.7.0'
 redis-server --version | cut -d ' ' -f 1-3

@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
 # Celery: if RabbitMQ is short of disk space, delay() reports success, and the task is lost
 #
-# Seen with  Celery 5.7.0 (amqp 5.4.2), RabbitMQ 3.10.8. Installs Debian's package rabbitmq-server if it is missing (as
-#            root).
+# Seen with  Celery 5.7.0 (amqp 5.4.2), RabbitMQ 3.10.8. Needs micromamba.
 # Expected   If delay() returns, RabbitMQ has the task. If RabbitMQ takes no tasks, delay() waits or reports an error.
 # Seen       RabbitMQ stops reading from its clients while its disk has too little free space. delay() only writes the
 #            task into the connection, and returns. A script sends 1000 tasks this way, and ends with code 0. When the
@@ -14,14 +13,9 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait 2> /dev/null; rm -rf "$work"' EXIT
-rabbitmq=/usr/lib/rabbitmq/bin
-[ -x $rabbitmq/rabbitmq-server ] || { apt-get -qq update; apt-get -qq -y install rabbitmq-server > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 3.10.8 dpkg-query --show rabbitmq-server
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge rabbitmq-server=3.10.8
+PATH=$work/conda/bin:$PATH
 python3 -m venv venv
 venv/bin/pip -q --disable-pip-version-check install celery==5.7.0 amqp==5.4.2
 
@@ -34,7 +28,7 @@ export RABBITMQ_ENABLED_PLUGINS_FILE=$work/plugins
 echo '[].' > plugins
 echo "listeners.tcp.1 = 127.0.0.1:$PORT" > rabbitmq.conf
 epmd > epmd.log 2>&1 &  # otherwise the server starts one that does not end with it
-$rabbitmq/rabbitmq-server > server.log 2>&1 &
+rabbitmq-server > server.log 2>&1 &
 timeout 180 sh -c "until grep -q 'Starting broker... completed' server.log; do sleep 0.2; done"
 grep -o 'RabbitMQ [0-9.]*' server.log | sed -n 1p
 
@@ -53,19 +47,19 @@ def pay(order):
 for order in range(int(sys.argv[2])):
     pay.delay(order)
 PYTHON
-ctl() { $rabbitmq/rabbitmqctl -q "$@"; }
+ctl() { rabbitmqctl -q "$@"; }
 # run QUEUE SECONDS: sends a task, and 1000 more while the disk has less free space than RabbitMQ wants. The disk has
 # enough space again when the script has ended, or after so many seconds.
 run() {
   venv/bin/python nightly.py "$1" 1
   ctl set_disk_free_limit 1000000GB
-  timeout 60 sh -c "until $rabbitmq/rabbitmqctl -q status | grep -q 'Free disk space alarm'; do sleep 0.2; done"
+  timeout 60 sh -c "until rabbitmqctl -q status | grep -q 'Free disk space alarm'; do sleep 0.2; done"
   venv/bin/python nightly.py "$1" 1000 & script=$!
   timeout "$2" tail --pid "$script" -f /dev/null && echo "The script has ended." || echo "The script waits."
   ctl set_disk_free_limit 50MB
   wait "$script"
   echo "The script has ended with code 0."
-  timeout 60 sh -c "until [ -z \"\$($rabbitmq/rabbitmqctl -q list_connections pid)\" ]; do sleep 0.2; done"
+  timeout 60 sh -c "until [ -z \"\$(rabbitmqctl -q list_connections pid)\" ]; do sleep 0.2; done"
   echo "Tasks in the queue: $(ctl list_queues --no-table-headers name messages | grep "^$1" | cut -f 2) of 1001"
 }
 run usual 120 > usual

@@ -1,27 +1,30 @@
 #!/usr/bin/env bash
 # CoAP servers: if an answer gets lost, libcoap and node-coap do the request twice
 #
-# Seen with  libcoap 4.3.1 (C) and coap 1.5.0 (Node). Installs Debian's packages libcoap3-bin, libcoap3-dev and gcc if one is
-#            missing (as root). Needs Node with npm, and python3.
-# Expected   If no answer comes, a CoAP client sends its request again with the same message id. By that the server knows the
-#            repetition, and only sends its answer again (RFC 7252, section 4.5).
-# Seen       The server handles the repetition as a new request, and the client hears of one success. node-coap does so if the
-#            result takes a while. If it can answer at once, it knows the repetition.
-# Matters    CoAP is made for radio networks, where lost packets are common. A device that is told once to dose 10 ml doses 20.
-# Do         Send what has to be true in the end ("20 ml in all") rather than what has to be done, or put an id into the request.
+# Seen with  libcoap 4.3.1 (C) and coap 1.5.0 (Node). Needs Debian 12, gcc, Node with npm and python3.
+# Expected   If no answer comes, a CoAP client sends its request again with the same message id. By that the server
+#            knows the repetition, and only sends its answer again (RFC 7252, section 4.5).
+# Seen       The server handles the repetition as a new request, and the client hears of one success. node-coap does so
+#            if the result takes a while. If it can answer at once, it knows the repetition.
+# Matters    CoAP is made for radio networks, where lost packets are common. A device that is told once to dose 10 ml
+#            doses 20.
+# Do         Send what has to be true in the end ("20 ml in all") rather than what has to be done, or put an id into the
+#            request.
 set -euo pipefail
 
-if ! command -v coap-client-notls > /dev/null || ! command -v gcc > /dev/null || [ ! -e /usr/include/coap3/coap.h ]; then
-  apt-get -qq update; apt-get -qq -y install libcoap3-bin libcoap3-dev gcc libc6-dev > /dev/null
-fi
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 4.3.1 dpkg-query --show libcoap3-dev
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 cd "$work"
+
+# The script unpacks Debian packages here. apt gets private package lists and runs no update hooks.
+mkdir -p lists/partial
+echo "Dir::State::Lists $work/lists; Dir::Cache $work; APT::Sandbox::User $(id -un); #clear APT::Update;" > apt.conf
+apt-get -qq -c apt.conf update
+apt-get -qq -c apt.conf download libcoap3{,-bin,-dev}='4.3.1-*'
+for package in *.deb; do dpkg -x "$package" debian; done
+PATH=$work/debian/usr/bin:$PATH
+export LD_LIBRARY_PATH=$work/debian/usr/lib/$HOSTTYPE-linux-gnu
+
 npm install --silent coap@1.5.0
 
 # Both servers are given a port, and print a line for each dose.
@@ -30,8 +33,8 @@ cat > server.c << 'C'
 #include <stdio.h>
 #include <stdlib.h>
 
-static void dose(coap_resource_t *resource, coap_session_t *session, const coap_pdu_t *request, const coap_string_t *query,
-                 coap_pdu_t *answer) {
+static void dose(coap_resource_t *resource, coap_session_t *session, const coap_pdu_t *request,
+                 const coap_string_t *query, coap_pdu_t *answer) {
   puts("dose");
   coap_pdu_set_code(answer, COAP_RESPONSE_CODE_CHANGED);
   coap_add_data(answer, 4, (const uint8_t *) "done");
@@ -55,7 +58,7 @@ int main(int count, char **arguments) {
   for (;;) coap_io_process(context, COAP_IO_WAIT);
 }
 C
-gcc -o libcoap server.c -lcoap-3-notls
+gcc -o libcoap server.c -I debian/usr/include -L "$LD_LIBRARY_PATH" -lcoap-3-notls
 cat > node-coap << 'JAVASCRIPT'
 #!/usr/bin/env node
 const server = require('coap').createServer((request, response) => {
@@ -93,7 +96,10 @@ while True:
     time.sleep(0.01)
 PYTHON
 
-free_port() { python3 -c 'import socket; s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
+free_port() {
+  python3 -c 'import socket; s = socket.socket(type=socket.SOCK_DGRAM)
+s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'
+}
 unexpected=0
 for server in libcoap node-coap; do
   port=$(free_port) relay=$(free_port)

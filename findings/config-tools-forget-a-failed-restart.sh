@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
 # Puppet, Salt, Ansible: if a service could not be restarted with its new configuration, it is never restarted
 #
-# Seen with  Puppet 7.23.0, Salt 3008.4, ansible-core 2.19.15. Installs Debian's package puppet-agent if it is missing
-#            (as root). Needs python3-venv.
+# Seen with  Puppet 7.23.0, Salt 3008.4, ansible-core 2.19.15. Needs Debian 12 and python3-venv.
 # Expected   The tools bring a machine into the state that is described, however often they run. If the restart of a
 #            service has failed, the next run restarts it.
 # Seen       They restart the service only in the run that changes the file. The next run finds the file as it should
@@ -15,13 +14,20 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-command -v puppet > /dev/null || { apt-get -qq update; apt-get -qq -y install puppet-agent > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 7.23.0 dpkg-query --show puppet-agent
 cd "$work"
+
+# The script unpacks Debian packages here. apt gets private package lists and runs no update hooks.
+mkdir -p lists/partial
+echo "Dir::State::Lists $work/lists; Dir::Cache $work; APT::Sandbox::User $(id -un); #clear APT::Update;" > apt.conf
+apt-get -qq -c apt.conf update
+apt-get -qq -c apt.conf download puppet-agent='7.23.0-*' facter hiera ruby3.1 libruby3.1 libyaml-0-2 \
+  ruby-{concurrent,deep-merge,hocon,rbtree,rubygems,semantic-puppet,sorted-set,thor}
+for package in *.deb; do dpkg -x "$package" debian; done
+PATH=$work/debian/usr/bin:$PATH
+export LD_LIBRARY_PATH=$work/debian/usr/lib/$HOSTTYPE-linux-gnu
+libraries=("$work"/debian/usr/{lib/ruby/vendor_ruby,lib/{,*/}ruby/3.1.0,share/*/all/gems/*/lib{,/concurrent-ruby}})
+export RUBYLIB=$(IFS=:; echo "${libraries[*]}")
+
 python3 -m venv python
 # Salt needs only some of its packages here. All of them take minutes to install.
 python/bin/pip -q install --disable-pip-version-check ansible-core==2.19.15 \
@@ -85,7 +91,8 @@ run() {
   done
 }
 {
-  run Puppet puppet apply --detailed-exitcodes --confdir "$work/puppet" --vardir "$work/puppet" shop.pp
+  run Puppet ruby3.1 debian/usr/bin/puppet apply --detailed-exitcodes \
+    --{conf,var,code,log,run,public,ssl}dir="$work/puppet" shop.pp
   run Salt salt-call --local --retcode-passthrough --config-dir="$work/salt" --file-root="$work" state.apply shop
   run Ansible ansible-playbook -i localhost, -c local shop.yml
 } | tee result

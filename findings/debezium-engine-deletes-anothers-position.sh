@@ -1,35 +1,35 @@
 #!/usr/bin/env bash
 # Debezium: one engine deletes the position of another, which begins again after a restart
 #
-# Seen with  Debezium 3.3.1, PostgreSQL 15.18. Needs Java 17 and Maven (mvn). Installs Debian's package postgresql-15 if it is missing
-#            (as root).
+# Seen with  Debezium 3.3.1, PostgreSQL 15.18. Needs micromamba, Java 17 and Maven (mvn).
 # Expected   JdbcOffsetBackingStore keeps the position of each engine in a database, by default in the table
 #            debezium_offset_storage. After a restart, each engine goes on where it was.
-# Seen       When an engine saves its position, it deletes all rows of that table, and writes those that it knows: its own, and what
-#            was there when it started. So an older engine deletes the position of a newer one. When that is started again, it
-#            sends its whole table again.
+# Seen       When an engine saves its position, it deletes all rows of that table, and writes those that it knows: its
+#            own, and what was there when it started. So an older engine deletes the position of a newer one. When that
+#            is started again, it sends its whole table again.
 # Matters    All old customers come again as if they were new, after an ordinary restart, and without an error.
 # Do         Give each engine a table of its own (offset.storage.jdbc.table.name), as this script does the second time.
 set -euo pipefail
 
 work=$(mktemp -d) postgres=
 trap 'set +e; kill $(jobs -p) 2> /dev/null; kill -INT "$postgres"; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
-bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 15.18 "$bin/postgres" --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
+
 cat > pom.xml << 'XML'
 <project>
   <modelVersion>4.0.0</modelVersion><groupId>finding</groupId><artifactId>finding</artifactId><version>1</version>
   <dependencies>
-    <dependency><groupId>io.debezium</groupId><artifactId>debezium-embedded</artifactId><version>3.3.1.Final</version></dependency>
-    <dependency><groupId>io.debezium</groupId><artifactId>debezium-connector-postgres</artifactId><version>3.3.1.Final</version></dependency>
-    <dependency><groupId>io.debezium</groupId><artifactId>debezium-storage-jdbc</artifactId><version>3.3.1.Final</version></dependency>
+    <dependency>
+      <groupId>io.debezium</groupId><artifactId>debezium-embedded</artifactId><version>3.3.1.Final</version>
+    </dependency>
+    <dependency>
+      <groupId>io.debezium</groupId><artifactId>debezium-connector-postgres</artifactId><version>3.3.1.Final</version>
+    </dependency>
+    <dependency>
+      <groupId>io.debezium</groupId><artifactId>debezium-storage-jdbc</artifactId><version>3.3.1.Final</version>
+    </dependency>
     <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-nop</artifactId><version>1.7.36</version></dependency>
   </dependencies>
 </project>
@@ -38,14 +38,15 @@ mvn -B -q org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies
 
 # PostgreSQL refuses to run as root. Debezium needs a port.
 as=()
-if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid postgres --regid postgres --clear-groups); chown postgres "$work"; fi
+if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid nobody --regid nogroup --clear-groups); chown nobody "$work"; fi
 port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
-"${as[@]}" "$bin/initdb" -D data -U postgres -A trust > initdb.log
-"${as[@]}" "$bin/postgres" -D data -c listen_addresses=127.0.0.1 -c port="$port" -c unix_socket_directories="$work" \
+"${as[@]}" initdb -D data -U postgres -A trust > initdb.log
+"${as[@]}" postgres -D data -c listen_addresses=127.0.0.1 -c port="$port" -c unix_socket_directories="$work" \
   -c wal_level=logical > server.log 2>&1 & postgres=$!
-timeout 180 sh -c "until '$bin/pg_isready' -q -h '$work' -p '$port'; do sleep 0.1; done"
+timeout 180 sh -c "until pg_isready -q -h '$work' -p '$port'; do sleep 0.1; done"
 
-# An engine is given a name, the table whose rows it sends, and the table for its position. It prints the id of each row.
+# An engine is given a name, the table whose rows it sends, and the table for its position. It prints the id of each
+# row.
 cat > Engine.java << 'JAVA'
 import io.debezium.engine.DebeziumEngine;
 import io.debezium.engine.format.Json;
@@ -65,8 +66,10 @@ class Engine {
             "offset.storage.jdbc.connection.user", "postgres", "offset.storage.jdbc.connection.password", "none",
             "offset.storage.jdbc.table.name", positions, "offset.flush.interval.ms", "0"));
         var engine = DebeziumEngine.create(Json.class).using(settings)
-            .notifying(event -> System.out.println(event.value().replaceAll(".*\"after\":\\{\"id\":(\\d+).*", "$1"))).build();
-        Runtime.getRuntime().addShutdownHook(new Thread(() -> { try { engine.close(); } catch (Exception ignored) { } }));
+            .notifying(event -> System.out.println(event.value().replaceAll(".*\"after\":\\{\"id\":(\\d+).*", "$1")))
+                .build();
+        Runtime.getRuntime().addShutdownHook(
+            new Thread(() -> { try { engine.close(); } catch (Exception ignored) { } }));
         engine.run();
     }
 }

@@ -1,38 +1,32 @@
 #!/usr/bin/env bash
 # Absurd, DBOS: a workflow that was killed takes the result of one order's step for that of another order
 #
-# Seen with  absurd-sdk 0.5.1, DBOS 3.4.0 (Python), PostgreSQL 15.18. Needs python3-venv. Installs Debian's package postgresql-15
-#            if it is missing (as root).
-# Expected   A workflow handles two orders side by side. Each order is charged, and then shipped. These libraries remember
-#            which steps are done. So after a crash, the workflow does only what is left.
-# Seen       They do not remember whose step it was, but only that it was the second one of its name (Absurd), or the fourth in
-#            all (DBOS). After a crash, the steps that are done take no time, so all steps come in another order. The first
-#            parcel for Ann is now where one for Bob was. So it counts as sent.
+# Seen with  absurd-sdk 0.5.1, DBOS 3.4.0 (Python), PostgreSQL 15.18. Needs micromamba and python3-venv.
+# Expected   A workflow handles two orders side by side. Each order is charged, and then shipped. These libraries
+#            remember which steps are done. So after a crash, the workflow does only what is left.
+# Seen       They do not remember whose step it was, but only that it was the second one of its name (Absurd), or the
+#            fourth in all (DBOS). After a crash, the steps that are done take no time, so all steps come in another
+#            order. The first parcel for Ann is now where one for Bob was. So it counts as sent.
 # Matters    Ann gets nothing, and Bob gets a parcel twice. The workflow ends with success.
-# Do         Absurd: give each step a name of its own, such as "ship ann". DBOS: start a workflow for each order. Its manual
-#            forbids steps one after another in things that run side by side, but nothing checks that.
+# Do         Absurd: give each step a name of its own, such as "ship ann". DBOS: start a workflow for each order. Its
+#            manual forbids steps one after another in things that run side by side, but nothing checks that.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
-bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 15.18 "$bin/postgres" --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
+
 python3 -m venv python
 python/bin/pip -q install --disable-pip-version-check absurd-sdk==0.5.1 absurdctl==0.5.1 dbos==3.4.0
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()
-if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid postgres --regid postgres --clear-groups); chown postgres "$work"; fi
-"${as[@]}" "$bin/initdb" -D data -U postgres -A trust > initdb.log
-"${as[@]}" "$bin/postgres" -D data -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
-timeout 180 sh -c "until '$bin/pg_isready' -q -h '$work'; do sleep 0.1; done"
+if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid nobody --regid nogroup --clear-groups); chown nobody "$work"; fi
+"${as[@]}" initdb -D data -U postgres -A trust > initdb.log
+"${as[@]}" postgres -D data -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
+timeout 180 sh -c "until pg_isready -q -h '$work'; do sleep 0.1; done"
 export ABSURD_DATABASE_URL="postgresql://postgres@/postgres?host=$work"
 python/bin/absurdctl init > absurd.log
 

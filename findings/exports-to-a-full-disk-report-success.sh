@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # sqlite3, mariadb, redis-cli, Miller, Node: if the disk becomes full, they write half of an export and report success
 #
-# Seen with  SQLite 3.40.1 and 3.53.4, MariaDB 10.11.19, Redis 7.0.15, Miller 6.6.0, Node 20.20.2. Needs root, and Node.
-#            Installs Debian's packages sqlite3, mariadb-server, redis and miller if they are missing.
+# Seen with  SQLite 3.40.1 and 3.53.4, MariaDB 10.11.19, Redis 7.0.15, Miller 6.6.0, Node 20.20.2. Needs Debian 12, root
+#            and Node.
 # Expected   If an export does not fit on the disk, the program reports an error, as sort, jq and psql do.
 # Seen       The file ends in the middle, there is no message, and the code is 0. This also holds for a backup by
 #            ".dump" of sqlite3. Only the manual of Node says that its console ignores such errors.
@@ -16,19 +16,24 @@ set -euo pipefail
 if [ -z "${mounts_are_its_own:-}" ]; then mounts_are_its_own=yes exec unshare --mount bash "$0"; fi
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; umount disk; rm -rf "$work"' EXIT
-PATH=$PATH:/usr/sbin
-for program in sqlite3 mariadbd redis-server mlr; do command -v $program; done > /dev/null ||
-  { apt-get -qq update; apt-get -qq -y install sqlite3 mariadb-server redis miller > /dev/null; }
+cd "$work"
+
+# The script unpacks Debian packages here. apt gets private package lists and runs no update hooks.
+mkdir -p lists/partial
+echo "Dir::State::Lists $work/lists; Dir::Cache $work; APT::Sandbox::User $(id -un); #clear APT::Update;" > apt.conf
+apt-get -qq -c apt.conf update
+apt-get -qq -c apt.conf download {sqlite3,libsqlite3-0}='3.40.1-*' miller='6.6.0-*' redis-{server,tools}='5:7.0.15-*' \
+  libatomic1 libjemalloc2 liblzf1 mariadb-{server-core,client-core,client}='1:10.11.19-*' libmariadb3 libaio1 libnuma1 \
+  liburing2 libbsd0 libedit2 libncurses6
+for package in *.deb; do dpkg -x "$package" debian; done
+PATH=$work/debian/usr/bin:$work/debian/usr/sbin:$PATH
+export LD_LIBRARY_PATH=$work/debian/usr/lib/$HOSTTYPE-linux-gnu
+
 require_version() {  # 'VERSION|...' COMMAND...
   [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
     { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
 }
-require_version '3.40.1|3.53.4' sqlite3 --version
-require_version 10.11.19 mariadb --version
-require_version 7.0.15 redis-cli --version
-require_version 6.6.0 mlr --version
 require_version 20.20.2 node --version
-cd "$work"
 mkdir disk
 mount -t tmpfs -o size=256k tmpfs disk
 
@@ -36,9 +41,11 @@ mount -t tmpfs -o size=256k tmpfs disk
 seq 100000 > orders.csv
 sqlite3 shop.db 'CREATE TABLE orders (id INTEGER)' '.import orders.csv orders'
 mkdir mariadb
-chown mysql . mariadb
-mariadb-install-db --no-defaults --user=mysql --datadir="$work/mariadb" --auth-root-authentication-method=normal > log
-mariadbd --no-defaults --user=mysql --datadir="$work/mariadb" --socket="$work/socket" --skip-networking 2> log &
+chown nobody . mariadb
+mariadb-install-db --no-defaults --basedir="$work/debian/usr" --user=nobody --datadir="$work/mariadb" \
+  --auth-root-authentication-method=normal > log
+mariadbd --no-defaults --basedir="$work/debian/usr" --user=nobody --datadir="$work/mariadb" --socket="$work/socket" \
+  --skip-networking 2> log &
 sql() { mariadb --no-defaults --socket=socket --user=root --skip-column-names -e "$1"; }
 timeout 120 sh -c 'until mariadb-admin --no-defaults --socket=socket ping > /dev/null 2>&1; do sleep 0.1; done'
 sql 'CREATE DATABASE shop; USE shop; CREATE TABLE orders SELECT seq AS id FROM seq_1_to_100000'

@@ -1,35 +1,28 @@
 #!/usr/bin/env bash
 # lib/pq, Go's driver for PostgreSQL: one UPDATE is done twice if the connection ends before the answer
 #
-# Seen with  lib/pq 1.12.3, Go 1.26.8, PostgreSQL 15.18. Needs Go. Installs Debian's package postgresql-15 if it is missing (as
-#            root).
+# Seen with  lib/pq 1.12.3, Go 1.26.8, PostgreSQL 15.18. Needs micromamba and Go.
 # Expected   db.Exec reports an error, and the program decides whether to try again.
-# Seen       The driver tells Go's package database/sql that the connection was bad. For database/sql that means that nothing
-#            was sent: it takes another connection, sends the UPDATE again, and reports success. So 100 + 10 is 120. An
-#            INSERT writes two rows in the same way, with and without arguments, and as a prepared statement.
-# Matters    Money moves twice, and the program cannot know. It takes a server, a pooler or a load balancer that restarts at
-#            that moment. Many programs have this driver without naming it, through another library.
+# Seen       The driver tells Go's package database/sql that the connection was bad. For database/sql that means that
+#            nothing was sent: it takes another connection, sends the UPDATE again, and reports success. So 100 + 10 is
+#            120. An INSERT writes two rows in the same way, with and without arguments, and as a prepared statement.
+# Matters    Money moves twice, and the program cannot know. It takes a server, a pooler or a load balancer that
+#            restarts at that moment. Many programs have this driver without naming it, through another library.
 # Do         Use pgx (github.com/jackc/pgx/v5/stdlib), which reports an error and adds once. With lib/pq, use db.Begin:
 #            inside a transaction nothing is sent again.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
-bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 15.18 "$bin/postgres" --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()
-if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid postgres --regid postgres --clear-groups); chown postgres "$work"; fi
-"${as[@]}" "$bin/initdb" -D data -U postgres -A trust > initdb.log
-"${as[@]}" "$bin/postgres" -D data -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
+if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid nobody --regid nogroup --clear-groups); chown nobody "$work"; fi
+"${as[@]}" initdb -D data -U postgres -A trust > initdb.log
+"${as[@]}" postgres -D data -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
 
 mkdir go
 cat > go/main.go << 'GO'
@@ -108,13 +101,15 @@ func main() {
 		}
 		return transaction.Commit()
 	}
-	twice, once, undone := transfer("postgres", os.Args[1], plain), transfer("pgx", os.Args[1], plain), transfer("postgres", os.Args[1], inTransaction)
+	twice, once, undone := transfer("postgres", os.Args[1], plain), transfer("pgx", os.Args[1], plain),
+		transfer("postgres", os.Args[1], inTransaction)
 	if twice != 120 || once != 110 || undone != 100 {
 		fmt.Println("This is not what the top of the script says.")
 		os.Exit(1)
 	}
 }
 GO
-(cd go && go mod init finding && go get github.com/lib/pq@v1.12.3 github.com/jackc/pgx/v5/stdlib@v5.13.0 && go build -o ../finding .) 2> go.log || { cat go.log; exit 1; }
-timeout 120 sh -c "until '$bin/pg_isready' -q -h '$work'; do sleep 0.1; done"
+(cd go && go mod init finding && go get github.com/lib/pq@v1.12.3 github.com/jackc/pgx/v5/stdlib@v5.13.0 &&
+  go build -o ../finding .) 2> go.log || { cat go.log; exit 1; }
+timeout 120 sh -c "until pg_isready -q -h '$work'; do sleep 0.1; done"
 timeout 120 ./finding "$work/.s.PGSQL.5432"

@@ -1,38 +1,32 @@
 #!/usr/bin/env bash
 # LangGraph: of two runs of one thread at the same time, one is forgotten
 #
-# Seen with  langgraph 1.3.5, langgraph-checkpoint-postgres 3.2.0, PostgreSQL 15.18. Needs python3-venv. Installs Debian's
-#            package postgresql-15 if it is missing (as root).
-# Expected   An agent keeps its state in PostgreSQL. If two messages of one user come at once, in two processes, the second run
-#            waits, goes on with the result of the first, or fails.
-# Seen       Both run and succeed, and each saves its own state. The one that is saved last is the state from then on. It lacks what
-#            the other run has done, although that state only adds to a list.
-# Matters    The agent has reserved a ticket and told the user so, and knows nothing of it at the next message. It reserves another
-#            one, or never pays for it. A double click is enough.
+# Seen with  langgraph 1.3.5, langgraph-checkpoint-postgres 3.2.0, PostgreSQL 15.18. Needs micromamba and python3-venv.
+# Expected   An agent keeps its state in PostgreSQL. If two messages of one user come at once, in two processes, the
+#            second run waits, goes on with the result of the first, or fails.
+# Seen       Both run and succeed, and each saves its own state. The one that is saved last is the state from then on.
+#            It lacks what the other run has done, although that state only adds to a list.
+# Matters    The agent has reserved a ticket and told the user so, and knows nothing of it at the next message. It
+#            reserves another one, or never pays for it. A double click is enough.
 # Do         Hold a lock of your own while a thread runs, as the second run of this script does with PostgreSQL.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
-bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 15.18 "$bin/postgres" --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
+
 python3 -m venv python
 python/bin/pip -q install --disable-pip-version-check langgraph==1.3.5 langgraph-checkpoint-postgres==3.2.0 \
   'psycopg[binary]==3.3.10'
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()
-if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid postgres --regid postgres --clear-groups); chown postgres "$work"; fi
-"${as[@]}" "$bin/initdb" -D data -U postgres -A trust > initdb.log
-"${as[@]}" "$bin/postgres" -D data -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
-timeout 180 sh -c "until '$bin/pg_isready' -q -h '$work'; do sleep 0.1; done"
+if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid nobody --regid nogroup --clear-groups); chown nobody "$work"; fi
+"${as[@]}" initdb -D data -U postgres -A trust > initdb.log
+"${as[@]}" postgres -D data -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
+timeout 180 sh -c "until pg_isready -q -h '$work'; do sleep 0.1; done"
 export PGHOST=$work PGUSER=postgres PGDATABASE=postgres
 
 cat > agent.py << 'PYTHON'

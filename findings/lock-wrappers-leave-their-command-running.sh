@@ -19,14 +19,14 @@ require_version 2.38.1 flock --version
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
-chmod a+rwx .
-packages=('liblockfile-bin=1.17-*' 'moreutils=0.67-*')
-apt-get -qq download "${packages[@]}" 2> /dev/null || { apt-get -qq update; apt-get -qq download "${packages[@]}"; }
-for package in *.deb; do
-  dpkg-deb --show "$package"
-  dpkg-deb --extract "$package" unpacked
-done
-PATH=$work/unpacked/usr/bin:$PATH
+
+# The script unpacks Debian packages here. apt gets private package lists and runs no update hooks.
+mkdir -p lists/partial
+echo "Dir::State::Lists $work/lists; Dir::Cache $work; APT::Sandbox::User $(id -un); #clear APT::Update;" > apt.conf
+apt-get -qq -c apt.conf update
+apt-get -qq -c apt.conf download liblockfile-bin='1.17-*' moreutils='0.67-*'
+for package in *.deb; do dpkg -x "$package" debian; done
+PATH=$work/debian/usr/bin:$PATH
 
 # twice NAME WRAPPER...: starts a job, stops its wrapper, and starts the job again.
 twice() {

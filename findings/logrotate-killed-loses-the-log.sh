@@ -1,27 +1,35 @@
 #!/usr/bin/env bash
 # logrotate: stopped while it compresses, it throws the log away the next time, and reports success
 #
-# Seen with  logrotate 3.21.0 (Debian 12), gzip 1.12. Installs Debian's package logrotate if it is missing (as root).
-# Expected   The machine or container goes down while a rotated log is being compressed. The full file is still there beside
-#            the half archive, so the next run compresses it once more, or complains.
-# Seen       The next run moves the half archive on as if it were whole (app.log.1.gz becomes app.log.2.gz) and renames the
-#            new log over the full file. What the archive lacks is gone. logrotate prints nothing and ends with 0.
+# Seen with  logrotate 3.21.0 (Debian 12), gzip 1.12.
+# Expected   The machine or container goes down while a rotated log is being compressed. The full file is still there
+#            beside the half archive, so the next run compresses it once more, or complains.
+# Seen       The next run moves the half archive on as if it were whole (app.log.1.gz becomes app.log.2.gz) and renames
+#            the new log over the full file. What the archive lacks is gone. logrotate prints nothing and ends with 0.
 # Matters    A log that is a record (payments, an audit, input for a later import) loses whatever was rotated that day.
-# Do         Add "delaycompress" or "dateext" to "compress". With either of them the full file was kept in the same test.
+# Do         Add "delaycompress" or "dateext" to "compress". With either of them the full file was kept in the same
+#            test.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -9 -- "-${run:-}" 2> /dev/null; rm -rf "$work"' EXIT
-PATH=$PATH:/usr/sbin
-command -v logrotate > /dev/null || { apt-get -qq update; apt-get -qq -y install logrotate > /dev/null; }
+cd "$work"
+
+# The script unpacks Debian packages here. apt gets private package lists and runs no update hooks.
+mkdir -p lists/partial
+echo "Dir::State::Lists $work/lists; Dir::Cache $work; APT::Sandbox::User $(id -un); #clear APT::Update;" > apt.conf
+apt-get -qq -c apt.conf update
+apt-get -qq -c apt.conf download logrotate='3.21.0-*' libpopt0
+for package in *.deb; do dpkg -x "$package" debian; done
+PATH=$work/debian/usr/sbin:$PATH
+export LD_LIBRARY_PATH=$work/debian/usr/lib/$HOSTTYPE-linux-gnu
+
 require_version() {  # 'VERSION|...' COMMAND...
   [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
     { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
 }
-require_version 3.21.0 logrotate --version
 require_version 1.12 gzip --version
 logrotate --version 2>&1 | sed -n 1p
-cd "$work"
 cat > rotate.conf << CONF
 $work/app.log {
     size 1

@@ -1,34 +1,34 @@
 #!/usr/bin/env bash
 # mosquitto: every second job goes to a worker that is dead
 #
-# Seen with  mosquitto 2.0.11. Installs Debian's packages mosquitto and mosquitto-clients if they are missing (as root).
-# Expected   Two workers have a shared subscription ($share), so each job goes to one of them. If one worker dies, the other gets
-#            all jobs.
-# Seen       mosquitto goes on to take turns between the two. The jobs of the dead worker wait in its session until a worker of the
-#            same name connects.
+# Seen with  mosquitto 2.0.11. Needs Debian 12.
+# Expected   Two workers have a shared subscription ($share), so each job goes to one of them. If one worker dies, the
+#            other gets all jobs.
+# Seen       mosquitto goes on to take turns between the two. The jobs of the dead worker wait in its session until a
+#            worker of the same name connects.
 # Matters    Where each new worker gets a new name, as in a Kubernetes Deployment, nobody does these jobs.
-# Do         Give the workers fixed names, and start a dead one again, as this script does at the end. Or let them do without
-#            sessions: then only the jobs that a worker has in hand are lost when it dies.
+# Do         Give the workers fixed names, and start a dead one again, as this script does at the end. Or let them do
+#            without sessions: then only the jobs that a worker has in hand are lost when it dies.
 set -euo pipefail
 
-PATH=$PATH:/usr/sbin
-if ! command -v mosquitto > /dev/null || ! command -v mosquitto_sub > /dev/null; then
-  apt-get -qq update; apt-get -qq -y install mosquitto mosquitto-clients > /dev/null
-fi
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 2.0.11 dpkg-query --show mosquitto
-require_version 2.0.11 dpkg-query --show mosquitto-clients
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 cd "$work"
+
+# The script unpacks Debian packages here. apt gets private package lists and runs no update hooks.
+mkdir -p lists/partial
+echo "Dir::State::Lists $work/lists; Dir::Cache $work; APT::Sandbox::User $(id -un); #clear APT::Update;" > apt.conf
+apt-get -qq -c apt.conf update
+apt-get -qq -c apt.conf download {mosquitto,mosquitto-clients,libmosquitto1}='2.0.11-*' libcjson1 libdlt2 libwrap0
+for package in *.deb; do dpkg -x "$package" debian; done
+PATH=$work/debian/usr/bin:$work/debian/usr/sbin:$PATH
+export LD_LIBRARY_PATH=$work/debian/usr/lib/$HOSTTYPE-linux-gnu
+
 port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
 printf 'listener %s 127.0.0.1\nallow_anonymous true\n' "$port" > mosquitto.conf
 mosquitto -v -c mosquitto.conf 2> log &
 timeout 60 bash -c "until (exec 3<> /dev/tcp/127.0.0.1/$port) 2> /dev/null; do sleep 0.1; done"
-head -n 1 log
+grep -om 1 'mosquitto version [0-9.]*' log
 
 # worker NAME: prints the jobs that it gets, for at most 60 seconds. Its session is kept for an hour.
 worker() { exec mosquitto_sub -p "$port" -V 5 -i "$1" -c -x 3600 -q 1 -t '$share/workers/jobs' -W 60 2> /dev/null; }

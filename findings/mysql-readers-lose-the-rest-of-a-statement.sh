@@ -1,29 +1,32 @@
 #!/usr/bin/env bash
 # Readers of MySQL's binary log: started again at their last position, they leave out the rest of a large INSERT
 #
-# Seen with  mysql-replication 1.0.17 (Python), zongji 0.5.1 (Node), mysql-binlog-connector-java 0.30.1, MariaDB 10.11.19.
-#            Needs Java 17, Maven (mvn), Node with npm, and python3-venv. Installs Debian's package mariadb-server if it is
-#            missing (as root).
-# Expected   A reader notes the position behind each event that it has processed. If it is killed, it starts again there, and
-#            gets what is left.
-# Seen       It gets nothing until the next statement begins, and no error. The server splits the rows of a statement into
-#            events of 8 kB. The name and the columns of the table are only in front of the first. Without them, the libraries
-#            drop the other events.
+# Seen with  mysql-replication 1.0.17 (Python), zongji 0.5.1 (Node), mysql-binlog-connector-java 0.30.1, MariaDB
+#            10.11.19. Needs Debian 12, Java 17, Maven (mvn), Node with npm and python3-venv.
+# Expected   A reader notes the position behind each event that it has processed. If it is killed, it starts again
+#            there, and gets what is left.
+# Seen       It gets nothing until the next statement begins, and no error. The server splits the rows of a statement
+#            into events of 8 kB. The name and the columns of the table are only in front of the first. Without them,
+#            the libraries drop the other events.
 # Matters    Of 1000 new orders, 715 never reach the search index, the cache or the other database.
-# Do         Note a position only when a transaction is complete: at an event of type Xid. The reader then gets some rows
-#            twice, and has to cope with that.
+# Do         Note a position only when a transaction is complete: at an event of type Xid. The reader then gets some
+#            rows twice, and has to cope with that.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-PATH=$PATH:/usr/sbin
-command -v mariadbd > /dev/null || { apt-get -qq update; apt-get -qq -y install mariadb-server > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 10.11.19 mariadbd --version
 cd "$work"
+
+# The script unpacks Debian packages here. apt gets private package lists and runs no update hooks.
+mkdir -p lists/partial
+echo "Dir::State::Lists $work/lists; Dir::Cache $work; APT::Sandbox::User $(id -un); #clear APT::Update;" > apt.conf
+apt-get -qq -c apt.conf update
+apt-get -qq -c apt.conf download mariadb-{server-core,client-core,client}='1:10.11.19-*' libmariadb3 libaio1 libnuma1 \
+  liburing2 libbsd0 libedit2 libncurses6
+for package in *.deb; do dpkg -x "$package" debian; done
+PATH=$work/debian/usr/bin:$work/debian/usr/sbin:$PATH
+export LD_LIBRARY_PATH=$work/debian/usr/lib/$HOSTTYPE-linux-gnu
+
 python3 -m venv python
 python/bin/pip -q install --disable-pip-version-check mysql-replication==1.0.17
 npm install --silent zongji@0.5.1
@@ -39,10 +42,12 @@ mvn -B -q org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies
 
 # MariaDB refuses to run as root. The readers need a port.
 user=$(id -un)
-if [ "$user" = root ]; then user=mysql; chown mysql "$work"; fi
+if [ "$user" = root ]; then user=nobody; chown nobody "$work"; fi
 port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
-mariadb-install-db --no-defaults --user="$user" --datadir="$work/data" --auth-root-authentication-method=normal > install.log 2>&1
-mariadbd --no-defaults --user="$user" --datadir="$work/data" --socket="$work/socket" --bind-address=127.0.0.1 --port="$port" \
+mariadb-install-db --no-defaults --basedir="$work/debian/usr" --user="$user" --datadir="$work/data" \
+  --auth-root-authentication-method=normal > install.log 2>&1
+mariadbd --no-defaults --basedir="$work/debian/usr" --user="$user" --datadir="$work/data" --socket="$work/socket" \
+  --bind-address=127.0.0.1 --port="$port" \
   --server-id=1 --log-bin=log --binlog-format=ROW > server.log 2>&1 &
 timeout 180 sh -c 'until mariadb-admin --no-defaults --socket=socket ping > /dev/null 2>&1; do sleep 0.1; done'
 mariadb --no-defaults --socket=socket --user=root --skip-column-names << 'SQL'
@@ -56,8 +61,8 @@ INSERT INTO orders SELECT seq, REPEAT('x', 80) FROM seq_1_to_1000;
 INSERT INTO orders VALUES (1001, 'the next statement');
 SQL
 
-# Each reader is given a port, a position, and the number of events after which it dies. It prints how many rows each event
-# has, and the position behind it. It ends when it has seen the next statement.
+# Each reader is given a port, a position, and the number of events after which it dies. It prints how many rows each
+# event has, and the position behind it. It ends when it has seen the next statement.
 cat > reader.py << 'PYTHON'
 import os, sys
 from pymysqlreplication import BinLogStreamReader

@@ -1,37 +1,33 @@
 #!/usr/bin/env bash
 # pg-boss: a worker that was paused puts its old job back into the queue while its successor works on it
 #
-# Seen with  pg-boss 10.4.2, PostgreSQL 15.18. Needs Node with npm, and Debian's package postgresql-15, which it installs if
-#            it is missing (as root).
-# Expected   A worker's process stops for longer than the job may take (a machine that sleeps or swaps). The job is given to
-#            another worker, so it is begun twice. When the first wakes up it has lost the job, and can do nothing to it.
-# Seen       It wakes up, finds that its time is over, and reports a failure. pg-boss looks at the job's number only, not at
-#            the attempt: so the job goes back to the queue while the second worker is in the midst of it, and is begun a
-#            third time beside it.
-# Matters    The time limit is what keeps two workers off one job. One pause is enough to have two that are both in time.
-# Do         Use version 12 (it needs Node 22): 12.40.0 did not do this in the same test. Whoever calls its fail() for a job
-#            that has expired still takes it from the next worker.
+# Seen with  pg-boss 10.4.2, PostgreSQL 15.18. Needs micromamba and Node with npm.
+# Expected   A worker's process stops for longer than the job may take (a machine that sleeps or swaps). The job is
+#            given to another worker, so it is begun twice. When the first wakes up it has lost the job, and can do
+#            nothing to it.
+# Seen       It wakes up, finds that its time is over, and reports a failure. pg-boss looks at the job's number only,
+#            not at the attempt: so the job goes back to the queue while the second worker is in the midst of it, and is
+#            begun a third time beside it.
+# Matters    The time limit is what keeps two workers off one job. One pause is enough to have two that are both in
+#            time.
+# Do         Use version 12 (it needs Node 22): 12.40.0 did not do this in the same test. Whoever calls its fail() for a
+#            job that has expired still takes it from the next worker.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -CONT "${first:-}" 2> /dev/null; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
-bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 15.18 "$bin/postgres" --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
+
 npm install --silent pg-boss@10.4.2
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()
-if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid postgres --regid postgres --clear-groups); chown postgres "$work"; fi
-"${as[@]}" "$bin/initdb" -D data -U postgres -A trust > initdb.log
-"${as[@]}" "$bin/postgres" -D data -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
-timeout 180 sh -c "until '$bin/pg_isready' -q -h '$work'; do sleep 0.1; done"
+if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid nobody --regid nogroup --clear-groups); chown nobody "$work"; fi
+"${as[@]}" initdb -D data -U postgres -A trust > initdb.log
+"${as[@]}" postgres -D data -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
+timeout 180 sh -c "until pg_isready -q -h '$work'; do sleep 0.1; done"
 
 # The job has ten steps of a second each, and may take fifteen seconds.
 cat > worker.js << 'JAVASCRIPT'

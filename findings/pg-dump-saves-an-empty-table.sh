@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # pg_dump: if a table is being refilled or changed when the backup begins, the backup has none of its rows
 #
-# Seen with  PostgreSQL 15.18, 18.6. Installs Debian's package postgresql-15 if it is missing (as root).
+# Seen with  PostgreSQL 15.18, 18.6. Needs micromamba.
 # Expected   A job refills a table each night: BEGIN; TRUNCATE prices; INSERT ...; COMMIT. A backup that begins then
 #            has the old prices or the new ones. People run pg_dump beside other transactions, because it reads
 #            from one snapshot.
@@ -16,24 +16,18 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
-bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version '15.18|18.6' "$bin/postgres" --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()
-if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid postgres --regid postgres --clear-groups); chown postgres "$work"; fi
-"${as[@]}" "$bin/initdb" -D data -U postgres -A trust > initdb.log
-"${as[@]}" "$bin/postgres" -D data -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
-timeout 120 sh -c "until '$bin/pg_isready' -q -h '$work'; do sleep 0.1; done"
+if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid nobody --regid nogroup --clear-groups); chown nobody "$work"; fi
+"${as[@]}" initdb -D data -U postgres -A trust > initdb.log
+"${as[@]}" postgres -D data -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
+timeout 120 sh -c "until pg_isready -q -h '$work'; do sleep 0.1; done"
 export PGHOST=$work PGUSER=postgres
-sql() { "$bin/psql" -qAt -v ON_ERROR_STOP=1 "$@"; }
+sql() { psql -qAt -v ON_ERROR_STOP=1 "$@"; }
 sql -c 'SHOW server_version'
 
 # backup CHANGE [OPTION...]: a transaction changes the table, and commits when pg_dump waits for it or has ended.
@@ -45,7 +39,7 @@ backup() {
   exec 3> >(sql)
   printf 'BEGIN;\n%s;\n\\! touch changed\n' "$change" >&3
   timeout 60 sh -c 'until [ -e changed ]; do sleep 0.1; done'
-  "$bin/pg_dump" "$@" > backup 2>> log & dump=$!
+  pg_dump "$@" > backup 2>> log & dump=$!
   while kill -0 $dump 2> /dev/null && [ "$(sql -c 'SELECT count(*) FROM pg_locks WHERE NOT granted')" = 0 ]; do
     sleep 0.1
   done

@@ -1,37 +1,34 @@
 #!/usr/bin/env bash
 # pg_recvlogical: if the program at the other end of the pipe dies, the changes that it had not read are lost
 #
-# Seen with  PostgreSQL 15.18. Installs Debian's package postgresql-15 if it is missing (as root).
-# Expected   "pg_recvlogical -f - | PROGRAM" gives each new order to a program. A replication slot keeps the changes until they
-#            are processed, so a program that was killed and started again gets those that are left.
-# Seen       pg_recvlogical writes changes into the pipe, which holds 64 kB, and confirms them to the server every ten seconds,
-#            read or not. The program was killed at order 12 or so. It never gets the next ones, up to order 50.
-# Matters    Each crash or deployment of a slow program can lose hundreds of changes. The log shows a broken pipe at most.
-# Do         Ask with pg_logical_slot_peek_changes, and call pg_replication_slot_advance when the changes are processed, as the end
-#            of this script does. Or let pg_recvlogical write to a file, which it syncs before it confirms.
+# Seen with  PostgreSQL 15.18. Needs micromamba.
+# Expected   "pg_recvlogical -f - | PROGRAM" gives each new order to a program. A replication slot keeps the changes
+#            until they are processed, so a program that was killed and started again gets those that are left.
+# Seen       pg_recvlogical writes changes into the pipe, which holds 64 kB, and confirms them to the server every ten
+#            seconds, read or not. The program was killed at order 12 or so. It never gets the next ones, up to order
+#            50.
+# Matters    Each crash or deployment of a slow program can lose hundreds of changes. The log shows a broken pipe at
+#            most.
+# Do         Ask with pg_logical_slot_peek_changes, and call pg_replication_slot_advance when the changes are processed,
+#            as the end of this script does. Or let pg_recvlogical write to a file, which it syncs before it confirms.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
-bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 15.18 "$bin/postgres" --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()
-if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid postgres --regid postgres --clear-groups); chown postgres "$work"; fi
-"${as[@]}" "$bin/initdb" -D data -U postgres -A trust > initdb.log
-"${as[@]}" "$bin/postgres" -D data -c listen_addresses= -c unix_socket_directories="$work" -c wal_level=logical > server.log 2>&1 &
-timeout 180 sh -c "until '$bin/pg_isready' -q -h '$work'; do sleep 0.1; done"
+if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid nobody --regid nogroup --clear-groups); chown nobody "$work"; fi
+"${as[@]}" initdb -D data -U postgres -A trust > initdb.log
+"${as[@]}" postgres -D data -c listen_addresses= -c unix_socket_directories="$work" -c wal_level=logical \
+  > server.log 2>&1 &
+timeout 180 sh -c "until pg_isready -q -h '$work'; do sleep 0.1; done"
 export PGHOST=$work PGUSER=postgres PGDATABASE=postgres
-sql() { "$bin/psql" -XqAt -c "$1"; }
-"$bin/pg_recvlogical" --version
+sql() { psql -XqAt -c "$1"; }
+pg_recvlogical --version
 sql 'CREATE TABLE orders (id INT)'
 for slot in pipe peek; do sql "SELECT FROM pg_create_logical_replication_slot('$slot', 'test_decoding')"; done
 
@@ -44,7 +41,7 @@ PROGRAM
 mkfifo pipe
 # start LOG: pg_recvlogical | program > LOG
 start() {
-  "$bin/pg_recvlogical" -d postgres --slot=pipe --start -f - > pipe 2> receiver.log & receiver=$!
+  pg_recvlogical -d postgres --slot=pipe --start -f - > pipe 2> receiver.log & receiver=$!
   bash program < pipe > "$1" & program=$!
 }
 start first

@@ -1,33 +1,36 @@
 #!/usr/bin/env bash
 # pgBackRest: if the backups are out of reach for a moment during a restore, the newest data is left out
 #
-# Seen with  pgBackRest 2.45, PostgreSQL 15.18. Installs Debian's packages pgbackrest and postgresql-15 if they are missing (as
-#            root).
-# Expected   After "pgbackrest restore", PostgreSQL fetches the changes since the backup one file after the other. If the
-#            backups are out of reach, it tries again, or stops with an error.
-# Seen       PostgreSQL takes the error of pgBackRest for "there are no more files". It opens the database for writing, with the
-#            changes that it has up to then. A second restore, without any trouble, leaves out the same data.
-# Matters    A network drive that is away for a second costs the orders of a day. The server runs, and only its log has the error.
-# Do         Say up to which time you want the data: "--type=time --target=...". Then PostgreSQL refuses to start. If it is too
-#            late for that, restore with "--target-timeline=1" (the number that the database had before). This script does both.
+# Seen with  pgBackRest 2.45, PostgreSQL 15.18. Needs Debian 12 and micromamba.
+# Expected   After "pgbackrest restore", PostgreSQL fetches the changes since the backup one file after the other. If
+#            the backups are out of reach, it tries again, or stops with an error.
+# Seen       PostgreSQL takes the error of pgBackRest for "there are no more files". It opens the database for writing,
+#            with the changes that it has up to then. A second restore, without any trouble, leaves out the same data.
+# Matters    A network drive that is away for a second costs the orders of a day. The server runs, and only its log has
+#            the error.
+# Do         Say up to which time you want the data: "--type=time --target=...". Then PostgreSQL refuses to start. If it
+#            is too late for that, restore with "--target-timeline=1" (the number that the database had before). This
+#            script does both.
 set -euo pipefail
 
-bin=/usr/lib/postgresql/15/bin
-if ! command -v pgbackrest > /dev/null || [ ! -x "$bin/postgres" ]; then
-  apt-get -qq update; apt-get -qq -y install pgbackrest postgresql{,-client}-15='15.18-*' > /dev/null
-fi
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 2.45 dpkg-query --show pgbackrest
-require_version 15.18 "$bin/postgres" --version
 work=$(mktemp -d)
 trap 'set +e; kill -INT "${server:-}" 2> /dev/null; wait; rm -rf "$work"' EXIT
+cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
+
+# The script unpacks Debian packages here. apt gets private package lists and runs no update hooks.
+mkdir -p lists/partial
+echo "Dir::State::Lists $work/lists; Dir::Cache $work; APT::Sandbox::User $(id -un); #clear APT::Update;" > apt.conf
+apt-get -qq -c apt.conf update
+apt-get -qq -c apt.conf download pgbackrest='2.45-*' libicu72 libpq5 libxml2
+for package in *.deb; do dpkg -x "$package" debian; done
+PATH=$work/debian/usr/bin:$PATH
+export LD_LIBRARY_PATH=$work/debian/usr/lib/$HOSTTYPE-linux-gnu
+
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()
-if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid postgres --regid postgres --clear-groups); chown postgres "$work"; fi
-cd "$work"
+if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid nobody --regid nogroup --clear-groups); chown nobody "$work"; fi
 cat > config << CONFIG
 [global]
 repo1-path=$work/backups/pgbackrest
@@ -43,18 +46,18 @@ pg1-user=postgres
 CONFIG
 backrest() { "${as[@]}" pgbackrest --config="$work/config" --stanza=shop "$@"; }
 start() {
-  "${as[@]}" "$bin/postgres" -D data -c listen_addresses= -c unix_socket_directories="$work" -c archive_mode=on \
+  "${as[@]}" postgres -D data -c listen_addresses= -c unix_socket_directories="$work" -c archive_mode=on \
     -c archive_command="pgbackrest --config=$work/config --stanza=shop archive-push %p" > server.log 2>&1 &
   server=$!
 }
 stop() { kill -INT "$server"; wait "$server" || true; }
 until_logged() { timeout 100 sh -c "until grep -q '$1' server.log; do sleep 0.01; done"; }
-sql() { "$bin/psql" -X -q -A -t -h "$work" -U postgres -c "$1"; }
+sql() { psql -X -q -A -t -h "$work" -U postgres -c "$1"; }
 pgbackrest version
-"$bin/postgres" --version
+postgres --version
 
 "${as[@]}" mkdir -p backups/pgbackrest
-"${as[@]}" "$bin/initdb" -D data -U postgres -A trust --wal-segsize=1 > initdb.log
+"${as[@]}" initdb -D data -U postgres -A trust --wal-segsize=1 > initdb.log
 start
 until_logged 'ready to accept connections'
 backrest stanza-create
@@ -96,7 +99,8 @@ stop
 restore --target-timeline=1
 until_logged 'ready to accept connections'
 third=$(count)
-echo "Of 12 orders, the shop has $first. After a second restore it has $second, and with --target-timeline=1 it has $third."
+echo "Of 12 orders, the shop has $first. After a second restore it has $second," \
+  "and with --target-timeline=1 it has $third."
 if [ ! -s refused ] || [ "$first" = 12 ] || [ "$second" != "$first" ] || [ "$third" != 12 ]; then
   echo "This is not what the top of the script says."; exit 1
 fi

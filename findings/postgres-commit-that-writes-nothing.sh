@@ -1,41 +1,37 @@
 #!/usr/bin/env bash
 # PostgreSQL's libraries: a transaction ends with success, and nothing is written
 #
-# Seen with  psycopg 3.3.10, asyncpg 0.32.0, SQLAlchemy 2.1.10, pg 8.23.1 (node-postgres), knex 3.3.0, TypeORM 1.1.4, Sequelize
-#            6.37.8, PostgreSQL 15.18. Needs Node with npm, and python3-venv. Installs Debian's package postgresql-15 if it is
-#            missing (as root).
-# Expected   A transaction stores an order, and then the customer. The customer is there already, so the program catches this
-#            one error. The transaction is committed without an error, so the order is stored.
-# Seen       PostgreSQL gives up the whole transaction at the first error. It answers COMMIT with "ROLLBACK", and not with an
-#            error. These libraries do not look at that word. They report success, and the order is gone.
+# Seen with  psycopg 3.3.10, asyncpg 0.32.0, SQLAlchemy 2.1.10, pg 8.23.1 (node-postgres), knex 3.3.0, TypeORM 1.1.4,
+#            Sequelize 6.37.8, PostgreSQL 15.18. Needs micromamba, Node with npm and python3-venv.
+# Expected   A transaction stores an order, and then the customer. The customer is there already, so the program catches
+#            this one error. The transaction is committed without an error, so the order is stored.
+# Seen       PostgreSQL gives up the whole transaction at the first error. It answers COMMIT with "ROLLBACK", and not
+#            with an error. These libraries do not look at that word. They report success, and the order is gone.
 # Matters    The shop thanks for an order that it does not have. In MariaDB, the order is stored.
-# Do         Avoid the error: INSERT ... ON CONFLICT DO NOTHING. Or put the statement that may fail into a savepoint, which
-#            most libraries call a nested transaction. Kysely 0.28.21 reports an error, as the last line of this script shows.
+# Do         Avoid the error: INSERT ... ON CONFLICT DO NOTHING. Or put the statement that may fail into a savepoint,
+#            which most libraries call a nested transaction. Kysely 0.28.21 reports an error, as the last line of this
+#            script shows.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
-bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 15.18 "$bin/postgres" --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
+
 python3 -m venv python
 python/bin/pip -q install --disable-pip-version-check 'psycopg[binary]==3.3.10' asyncpg==0.32.0 sqlalchemy==2.1.10
 npm install --silent pg@8.23.1 knex@3.3.0 typeorm@1.1.4 sequelize@6.37.8 kysely@0.28.21
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()
-if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid postgres --regid postgres --clear-groups); chown postgres "$work"; fi
-"${as[@]}" "$bin/initdb" -D data -U postgres -A trust > initdb.log
-"${as[@]}" "$bin/postgres" -D data -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
-timeout 180 sh -c "until '$bin/pg_isready' -q -h '$work'; do sleep 0.1; done"
+if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid nobody --regid nogroup --clear-groups); chown nobody "$work"; fi
+"${as[@]}" initdb -D data -U postgres -A trust > initdb.log
+"${as[@]}" postgres -D data -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
+timeout 180 sh -c "until pg_isready -q -h '$work'; do sleep 0.1; done"
 sql() { psql -qAt -h "$work" -U postgres -c "$1"; }
-sql "CREATE TABLE orders (library TEXT); CREATE TABLE customers (name TEXT PRIMARY KEY); INSERT INTO customers VALUES ('ann')"
+sql "CREATE TABLE orders (library TEXT); CREATE TABLE customers (name TEXT PRIMARY KEY);
+  INSERT INTO customers VALUES ('ann')"
 
 cat > finding.py << 'PYTHON'
 import asyncio, os
@@ -97,7 +93,8 @@ const libraries = {
   TypeORM: async store => (await new DataSource({ type: 'postgres', ...place, username: 'postgres' }).initialize())
     .transaction(manager => store(statement => manager.query(statement))),
   Sequelize(store) {
-    const database = new Sequelize('postgres', 'postgres', '', { host: place.host, dialect: 'postgres', logging: false })
+    const database = new Sequelize('postgres', 'postgres', '',
+      { host: place.host, dialect: 'postgres', logging: false })
     return database.transaction(transaction => store(statement => database.query(statement, { transaction })))
   },
   Kysely: store => new Kysely({ dialect: new PostgresDialect({ pool: new Pool(place) }) })

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # PostgreSQL: two containers open one data folder, and the orders of a minute are lost
 #
-# Seen with  PostgreSQL 15.18, 18.6. Needs root. Installs Debian's package postgresql-15 if it is missing.
+# Seen with  PostgreSQL 15.18, 18.6. Needs micromamba and root.
 # Expected   PostgreSQL locks its data folder. If a new container starts before the old one has ended, it refuses to
 #            open the folder.
 # Seen       The lock is a file with the number of the process, and in each container this number is 1. The new server
@@ -15,29 +15,25 @@
 set -euo pipefail
 
 work=$(mktemp -d)
-trap 'set +e; exec 2> /dev/null; pkill -KILL -f "unix_socket_directories=$work"; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
-bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version '15.18|18.6' "$bin/postgres" --version
+stop_all() { for job in $(jobs -p); do pkill -KILL --parent "$job"; kill -KILL "$job"; done; }
+trap 'set +e; exec 2> /dev/null; stop_all; wait; rm -rf "$work"' EXIT
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
+
 mkdir old new
-chown postgres . old new
+chown nobody . old new
 
 # PostgreSQL refuses to run as root. Each server listens in a folder of its own.
-as=(setpriv --reuid postgres --regid postgres --clear-groups)
-"${as[@]}" "$bin/initdb" -D data -U postgres -A trust > initdb.log
+as=(setpriv --reuid nobody --regid nogroup --clear-groups)
+"${as[@]}" initdb -D data -U postgres -A trust > initdb.log
 # start NAME [COMMAND...]: starts a server, and waits until it is ready, or has refused to start.
 start() {
   local name=$1
   shift
-  "$@" "${as[@]}" "$bin/postgres" -D data -c listen_addresses= -c unix_socket_directories="$work/$name" \
+  "$@" "${as[@]}" postgres -D data -c listen_addresses= -c unix_socket_directories="$work/$name" \
     >> "$name.log" 2>&1 & server=$!
-  timeout 60 sh -c "until '$bin/pg_isready' -q -h '$work/$name' || ! kill -0 $server; do sleep 0.1; done" 2> /dev/null
+  timeout 60 sh -c "until pg_isready -q -h '$work/$name' || ! kill -0 $server; do sleep 0.1; done" 2> /dev/null
 }
 sql() { psql -qAt -h "$work/$1" -U postgres -c "$2"; }
 # order SERVER FIRST LAST

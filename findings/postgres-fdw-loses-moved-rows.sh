@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # postgres_fdw: if a transaction that moves rows from another server fails, the rows are on neither server
 #
-# Seen with  PostgreSQL 15.18, 18.6. Installs Debian's package postgresql-15 if it is missing (as root).
+# Seen with  PostgreSQL 15.18, 18.6. Needs micromamba.
 # Expected   The office fetches orders from the shop's database: WITH moved AS (DELETE FROM shop_orders RETURNING *)
-#            INSERT INTO orders SELECT * FROM moved. If that fails, the orders are still in the shop. It is one statement in
-#            one transaction, so people expect both servers to reach the same outcome.
+#            INSERT INTO orders SELECT * FROM moved. If that fails, the orders are still in the shop. It is one
+#            statement in one transaction, so people expect both servers to reach the same outcome.
 # Seen       The remote transaction is committed a moment before the local one. If the local one then fails, because it
 #            conflicts with another one or because the server crashes, the orders are deleted in the shop, and not
 #            stored in the office.
@@ -16,32 +16,27 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
-bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version '15.18|18.6' "$bin/postgres" --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
+
 mkdir shop office
 
 # PostgreSQL refuses to run as root. The servers listen in the temporary folder alone, so they need no ports.
 as=()
-if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid postgres --regid postgres --clear-groups); chown -R postgres .; fi
+if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid nobody --regid nogroup --clear-groups); chown nobody . shop office; fi
 start() {
-  "${as[@]}" "$bin/postgres" -D "$1/data" -c listen_addresses= -c unix_socket_directories="$work/$1" >> "$1.log" 2>&1 &
-  timeout 120 sh -c "until '$bin/pg_isready' -q -h '$work/$1'; do sleep 0.1; done"
+  "${as[@]}" postgres -D "$1/data" -c listen_addresses= -c unix_socket_directories="$work/$1" >> "$1.log" 2>&1 &
+  timeout 120 sh -c "until pg_isready -q -h '$work/$1'; do sleep 0.1; done"
 }
 for name in shop office; do
-  "${as[@]}" "$bin/initdb" -D "$name/data" -U postgres -A trust > initdb.log
+  "${as[@]}" initdb -D "$name/data" -U postgres -A trust > initdb.log
   start $name
 done
 office=$!
-shop() { "$bin/psql" -qAt -h "$work/shop" -U postgres "$@"; }
-office() { "$bin/psql" -qAt -h "$work/office" -U postgres "$@"; }
-"$bin/postgres" --version
+shop() { psql -qAt -h "$work/shop" -U postgres "$@"; }
+office() { psql -qAt -h "$work/office" -U postgres "$@"; }
+postgres --version
 
 shop -c 'CREATE TABLE orders (id int PRIMARY KEY)'
 office << SQL
@@ -68,7 +63,7 @@ conflict() {
 BEGIN ISOLATION LEVEL SERIALIZABLE;
 $1;
 SELECT FROM days;
-\! "$bin/psql" -q -h "$work/office" -U postgres -c 'BEGIN ISOLATION LEVEL SERIALIZABLE; INSERT INTO days $count; COMMIT'
+\! psql -q -h "$work/office" -U postgres -c 'BEGIN ISOLATION LEVEL SERIALIZABLE; INSERT INTO days $count; COMMIT'
 COMMIT;
 SQL
 }

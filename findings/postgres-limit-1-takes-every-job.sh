@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # PostgreSQL: a worker that asks for one job gets all of them
 #
-# Seen with  PostgreSQL 15.18 and 18.4. Needs Debian's package postgresql-15, and installs it if it is missing (as root).
+# Seen with  PostgreSQL 15.18 and 18.4. Needs micromamba.
 # Expected   UPDATE ... WHERE id IN (SELECT id ... LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING ... takes one job.
 # Seen       It takes all eleven, if the table held one row when its statistics were made: a queue that is mostly idle.
 #            The plan is then a nested loop that runs the subquery again for every row of the table. Each run finds the
@@ -13,24 +13,18 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT "${server:-}" 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
-bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version '15.18|18.4' "$bin/postgres" --version
+cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()
-if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid postgres --regid postgres --clear-groups); chown postgres "$work"; fi
-cd "$work"
-"${as[@]}" "$bin/initdb" -D "$work/data" -U postgres -A trust > initdb.log
-"${as[@]}" "$bin/postgres" -D "$work/data" -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
+if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid nobody --regid nogroup --clear-groups); chown nobody "$work"; fi
+"${as[@]}" initdb -D "$work/data" -U postgres -A trust > initdb.log
+"${as[@]}" postgres -D "$work/data" -c listen_addresses= -c unix_socket_directories="$work" > server.log 2>&1 &
 server=$!
-sql() { "$bin/psql" -X -q -A -t -v ON_ERROR_STOP=1 -h "$work" -U postgres "$@"; }
-timeout 180 sh -c "until '$bin/pg_isready' -q -h '$work'; do sleep 0.1; done"
+sql() { psql -X -q -A -t -v ON_ERROR_STOP=1 -h "$work" -U postgres "$@"; }
+timeout 180 sh -c "until pg_isready -q -h '$work'; do sleep 0.1; done"
 sql -c 'SELECT version()'
 
 sql << 'SQL'
@@ -45,7 +39,8 @@ claimed() { sql -c BEGIN -c "$1" -c ROLLBACK | wc -l; }
 next="SELECT id FROM job WHERE state = 'new' ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
 in=$(claimed "UPDATE job SET state = 'taken' WHERE id IN ($next) RETURNING id")
 equals=$(claimed "UPDATE job SET state = 'taken' WHERE id = ($next) RETURNING id")
-with=$(claimed "WITH next AS MATERIALIZED ($next) UPDATE job SET state = 'taken' FROM next WHERE job.id = next.id RETURNING job.id")
+with=$(claimed "WITH next AS MATERIALIZED ($next)
+  UPDATE job SET state = 'taken' FROM next WHERE job.id = next.id RETURNING job.id")
 
 echo "11 jobs wait, and a worker asks for one. It gets:"
 echo "  id IN (SELECT ... LIMIT 1)              $in"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # PostgreSQL: with REPLICA IDENTITY FULL on a partitioned table, a DELETE reports NULL for columns that had a value
 #
-# Seen with  PostgreSQL 15.18 and 18.6. Takes Debian's PostgreSQL, or the one in the folder $POSTGRES.
+# Seen with  PostgreSQL 15.18 and 18.6. Needs micromamba.
 # Expected   A table with REPLICA IDENTITY FULL sends the whole old row. With publish_via_partition_root, the stream
 #            describes the partitioned table, so its replica identity tells a reader what an old row contains.
 # Seen       ALTER TABLE does not pass the setting on to the partitions, which still log only their key. The stream
@@ -11,22 +11,19 @@
 # Do         Set REPLICA IDENTITY FULL on each partition too, also on each new one.
 set -euo pipefail
 
-postgres=${POSTGRES:-$(ls -d /usr/lib/postgresql/*/bin | tail -n 1)}
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version '15.18|18.6' "$postgres/postgres" --version
 work=$(mktemp -d)
 as=()
 [ "$(id -u)" != 0 ] || { as=(setpriv --reuid=nobody --regid=nogroup --clear-groups); chown nobody "$work"; }
-trap '"${as[@]}" "$postgres/pg_ctl" -D data -m immediate -s stop; rm -rf "$work"' EXIT
+trap '"${as[@]}" pg_ctl -D data -m immediate -s stop; rm -rf "$work"' EXIT
 cd "$work"
-"$postgres/postgres" --version
-"${as[@]}" "$postgres/initdb" -D data -U postgres --auth=trust --no-sync --no-locale -E UTF8 > /dev/null
-"${as[@]}" "$postgres/pg_ctl" -D data -l log -s -o "--wal_level=logical --listen_addresses= -k $work" start
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
 
-"$postgres/psql" -XqAt -v ON_ERROR_STOP=1 -h "$work" -U postgres << 'SQL' | tee seen
+postgres --version
+"${as[@]}" initdb -D data -U postgres --auth=trust --no-sync --no-locale -E UTF8 > /dev/null
+"${as[@]}" pg_ctl -D data -l log -s -o "--wal_level=logical --listen_addresses= -k $work" start
+
+psql -XqAt -v ON_ERROR_STOP=1 -h "$work" -U postgres << 'SQL' | tee seen
 CREATE TABLE orders (id int PRIMARY KEY, customer text) PARTITION BY HASH (id);
 CREATE TABLE orders_0 PARTITION OF orders FOR VALUES WITH (MODULUS 1, REMAINDER 0);
 ALTER TABLE orders REPLICA IDENTITY FULL;

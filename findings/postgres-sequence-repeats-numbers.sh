@@ -1,38 +1,33 @@
 #!/usr/bin/env bash
 # PostgreSQL: after a crash a sequence gives out the same numbers again
 #
-# Seen with  PostgreSQL 15.18. Needs Debian's package postgresql-15, and installs it if it is missing (as root).
+# Seen with  PostgreSQL 15.18. Needs micromamba.
 # Expected   A sequence has holes, but never gives a number twice: nextval is not undone with its transaction.
 # Seen       A transaction takes the numbers 1 to 3 and is still open a second later, when the server crashes. The next
-#            nextval gives 1. What nextval has done reaches the disk with the next commit on that server, its own or another's.
-# Matters    The number may be in use by then: on a printed invoice, in a request to a bank, in the name of a file. Whoever
-#            gets it next collides with that, or is taken for a repetition and ignored.
+#            nextval gives 1. What nextval has done reaches the disk with the next commit on that server, its own or
+#            another's.
+# Matters    The number may be in use by then: on a printed invoice, in a request to a bank, in the name of a file.
+#            Whoever gets it next collides with that, or is taken for a repetition and ignored.
 # Do         Commit before a number leaves the database: taken in a transaction of its own, it was not repeated.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT "${server:-}" 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
-bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 15.18 "$bin/postgres" --version
+cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()
-if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid postgres --regid postgres --clear-groups); chown postgres "$work"; fi
-cd "$work"
-"${as[@]}" "$bin/initdb" -D data -U postgres -A trust > initdb.log
+if [ "$(id -u)" = 0 ]; then as=(setpriv --reuid nobody --regid nogroup --clear-groups); chown nobody "$work"; fi
+"${as[@]}" initdb -D data -U postgres -A trust > initdb.log
 start() {
-    setsid "${as[@]}" "$bin/postgres" -D data -c listen_addresses= -c unix_socket_directories="$work" >> server.log 2>&1 &
+    setsid "${as[@]}" postgres -D data -c listen_addresses= -c unix_socket_directories="$work" >> server.log 2>&1 &
     server=$!
-    timeout 180 sh -c "until '$bin/pg_isready' -q -h '$work'; do sleep 0.1; done"
+    timeout 180 sh -c "until pg_isready -q -h '$work'; do sleep 0.1; done"
 }
-sql() { "$bin/psql" -X -q -A -t -h "$work" -U postgres "$@"; }
-crash() { kill -KILL -- "-$server"; wait "$server" 2> /dev/null; rm -f data/postmaster.pid; start; }
+sql() { psql -X -q -A -t -h "$work" -U postgres "$@"; }
+crash() { kill -KILL -- "-$server"; wait "$server" 2> /dev/null || true; rm -f data/postmaster.pid; start; }
 
 start
 sql -c 'SELECT version()' -c 'CREATE SEQUENCE invoice' -c CHECKPOINT
@@ -42,7 +37,8 @@ sql -c BEGIN -c "SELECT nextval('invoice') FROM generate_series(1, 3)" -c 'SELEC
 timeout 180 sh -c 'until [ "$(wc -l < taken)" = 3 ]; do sleep 0.1; done'
 sleep 1
 crash
-echo "taken in an open transaction: $(paste -s -d ' ' taken); after the crash: $(sql -c "SELECT nextval('invoice')" | tee next)"
+echo "taken in an open transaction: $(paste -s -d ' ' taken);" \
+    "after the crash: $(sql -c "SELECT nextval('invoice')" | tee next)"
 
 committed=$(sql -c "SELECT nextval('invoice')")
 crash

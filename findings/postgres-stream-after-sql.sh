@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # PostgreSQL: a query on a replication connection changes what its stream says of earlier transactions
 #
-# Seen with  PostgreSQL 15.18 and 18.6, psycopg2 2.9.11. Takes Debian's PostgreSQL, or the one in the folder $POSTGRES.
+# Seen with  PostgreSQL 15.18 and 18.6, psycopg2 2.9.11. Needs micromamba.
 # Expected   A stream describes each change with the catalog of its time. The manual says that a connection with
 #            replication=database takes SQL, too. So a reader can look at its tables there before it begins.
 # Seen       The server keeps what the query has read of the catalog, and decodes old changes with it. A row that was
@@ -11,24 +11,21 @@
 # Do         Use a second connection for SQL.
 set -euo pipefail
 
-postgres=${POSTGRES:-$(ls -d /usr/lib/postgresql/*/bin | tail -n 1)}
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version '15.18|18.6' "$postgres/postgres" --version
 work=$(mktemp -d)
 as=()
 [ "$(id -u)" != 0 ] || { as=(setpriv --reuid=nobody --regid=nogroup --clear-groups); chown nobody "$work"; }
-trap '"${as[@]}" "$postgres/pg_ctl" -D data -m immediate -s stop; rm -rf "$work"' EXIT
+trap '"${as[@]}" pg_ctl -D data -m immediate -s stop; rm -rf "$work"' EXIT
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge postgresql=15.18
+PATH=$work/conda/bin:$PATH
+
 python3 -m venv venv
 venv/bin/pip install --quiet --disable-pip-version-check psycopg2-binary==2.9.11
-"$postgres/postgres" --version
-"${as[@]}" "$postgres/initdb" -D data -U postgres --auth=trust --no-sync --no-locale -E UTF8 > /dev/null
-"${as[@]}" "$postgres/pg_ctl" -D data -l log -s -o "--wal_level=logical --listen_addresses= -k $work" start
+postgres --version
+"${as[@]}" initdb -D data -U postgres --auth=trust --no-sync --no-locale -E UTF8 > /dev/null
+"${as[@]}" pg_ctl -D data -l log -s -o "--wal_level=logical --listen_addresses= -k $work" start
 
-"$postgres/psql" -XqAt -h "$work" -U postgres > /dev/null << 'SQL'
+psql -XqAt -h "$work" -U postgres > /dev/null << 'SQL'
 CREATE TABLE orders (id int PRIMARY KEY, customer text, note text);
 SELECT pg_create_logical_replication_slot(name, 'test_decoding') FROM unnest('{plain,after_query}'::text[]) name;
 INSERT INTO orders VALUES (1, 'customer 7', 'by noon');

@@ -1,26 +1,29 @@
 #!/usr/bin/env bash
 # Prometheus: what it could not send before a restart is never sent
 #
-# Seen with  Prometheus 2.42.0. Needs curl. Installs Debian's package prometheus if it is missing (as root).
-# Expected   With remote_write, Prometheus sends all samples to a central server. If that is away for a while, Prometheus later
-#            reads what is missing from its log on the disk, also if it was started again meanwhile.
-# Seen       After a restart it sends only new samples. The others stay in its log and in its own database, and the central
-#            server keeps a gap. Without the restart, all samples arrive.
-# Matters    When the network or the central server has trouble, people start things again. Reports and alerts that use the
-#            central server then know nothing of that time.
+# Seen with  Prometheus 2.42.0. Needs Debian 12 and curl.
+# Expected   With remote_write, Prometheus sends all samples to a central server. If that is away for a while,
+#            Prometheus later reads what is missing from its log on the disk, also if it was started again meanwhile.
+# Seen       After a restart it sends only new samples. The others stay in its log and in its own database, and the
+#            central server keeps a gap. Without the restart, all samples arrive.
+# Matters    When the network or the central server has trouble, people start things again. Reports and alerts that use
+#            the central server then know nothing of that time.
 # Do         Start Prometheus again only when the central server has its newest samples.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -KILL $(jobs -p) 2> /dev/null; wait 2> /dev/null; rm -rf "$work"' EXIT
-command -v prometheus > /dev/null || { apt-get -qq update; apt-get -qq -y install prometheus > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 2.42.0 prometheus --version
-prometheus --version 2>&1 | sed -n "s, (.*,,p"
 cd "$work"
+
+# The script unpacks Debian packages here. apt gets private package lists and runs no update hooks.
+mkdir -p lists/partial
+echo "Dir::State::Lists $work/lists; Dir::Cache $work; APT::Sandbox::User $(id -un); #clear APT::Update;" > apt.conf
+apt-get -qq -c apt.conf update
+apt-get -qq -c apt.conf download prometheus='2.42.0+*'
+for package in *.deb; do dpkg -x "$package" debian; done
+PATH=$work/debian/usr/bin:$PATH
+
+prometheus --version 2>&1 | sed -n "s, (.*,,p"
 free_port() { python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])'; }
 branch=$(free_port)
 central=$(free_port)
@@ -69,4 +72,6 @@ start_branch
 start_central
 compare 'It was away again, and Prometheus was started again'
 second_gap=$((all - arrived))
-if [ "$first_gap" -gt 1 ] || [ "$second_gap" -lt 10 ]; then echo "This is not what the top of the script says."; exit 1; fi
+if [ "$first_gap" -gt 1 ] || [ "$second_gap" -lt 10 ]; then
+  echo "This is not what the top of the script says."; exit 1
+fi

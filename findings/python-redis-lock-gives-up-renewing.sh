@@ -1,31 +1,29 @@
 #!/usr/bin/env bash
 # python-redis-lock: if Redis is away when a lock is renewed, it is never renewed again, and a second worker gets it
 #
-# Seen with  python-redis-lock 4.0.1, redis-py 8.2.1, Redis 7.0.15. Needs python3-venv. Installs Debian's package redis-server if
-#            it is missing (as root).
-# Expected   With auto_renewal=True, a lock lasts as long as the worker holds it. If Redis is away for some seconds, the lock is
-#            renewed when Redis is back, well before it runs out.
-# Seen       The first error ends the thread that renews the lock. The lock runs out, and another worker gets it while the first
-#            one is still at work. The log has the error of a thread, but the worker itself learns of it only at its end.
+# Seen with  python-redis-lock 4.0.1, redis-py 8.2.1, Redis 7.2.11. Needs micromamba and python3-venv.
+# Expected   With auto_renewal=True, a lock lasts as long as the worker holds it. If Redis is away for some seconds, the
+#            lock is renewed when Redis is back, well before it runs out.
+# Seen       The first error ends the thread that renews the lock. The lock runs out, and another worker gets it while
+#            the first one is still at work. The log has the error of a thread, but the worker itself learns of it only
+#            at its end.
 # Matters    After a restart of Redis that takes some seconds, two workers do the same work at once.
-# Do         Give the lock a client that tries again for longer than Redis is away, as the second worker of this script does.
+# Do         Give the lock a client that tries again for longer than Redis is away, as the second worker of this script
+#            does.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-command -v redis-server > /dev/null || { apt-get -qq update; apt-get -qq -y install redis-server > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 7.0.15 redis-server --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge redis-server=7.2.11
+PATH=$work/conda/bin:$PATH
 python3 -m venv python
 python/bin/pip -q install --disable-pip-version-check python-redis-lock==4.0.1 redis==8.2.1
 
 # Redis keeps all that it has confirmed, so a restart forgets no lock.
 start_redis() {
-  redis-server --port 0 --unixsocket "$work/redis" --save '' --appendonly yes --appendfsync always >> redis.log & redis=$!
+  redis-server --port 0 --unixsocket "$work/redis" --save '' --appendonly yes --appendfsync always \
+    >> redis.log & redis=$!
   timeout 60 sh -c 'until redis-cli -s redis ping > /dev/null 2>&1; do sleep 0.1; done'
 }
 # worker.py LOCK TRIES: works until it is killed. Without an answer, its client tries a request again so many times.

@@ -1,25 +1,22 @@
 #!/usr/bin/env bash
 # RabbitMQ streams: two publishers of one name, and confirmed messages are not there
 #
-# Seen with  RabbitMQ 3.10.8 (Debian 12), Python client rstream 1.1.1. Needs python3-venv, and Debian's package
-#            rabbitmq-server, which it installs if it is missing (as root). The server here has its own ports and folder.
-# Expected   A publisher's name is there so that nothing is stored twice. When a new process takes the name over while the
-#            old one still runs (every rolling deployment does this), one of them is refused, or both work.
-# Seen       Both work, and both are told "confirmed" for each of their messages; three of the eight are not in the stream.
-#            The broker keeps the highest number of each name, and both processes count on from there. A message whose
-#            number the other process has used is taken for a repetition: it is confirmed, and thrown away.
+# Seen with  RabbitMQ 3.10.8, Python client rstream 1.1.1. Needs micromamba and python3-venv. The server here has its
+#            own ports and folder.
+# Expected   A publisher's name is there so that nothing is stored twice. When a new process takes the name over while
+#            the old one still runs (every rolling deployment does this), one of them is refused, or both work.
+# Seen       Both work, and both are told "confirmed" for each of their messages; three of the eight are not in the
+#            stream. The broker keeps the highest number of each name, and both processes count on from there. A message
+#            whose number the other process has used is taken for a repetition: it is confirmed, and thrown away.
 # Matters    A confirmation is what a publisher deletes its own copy on. These messages are gone, without an error.
 # Do         Give each process a name of its own, or make sure that the old one has stopped before the new one starts.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-[ -x /usr/lib/rabbitmq/bin/rabbitmq-server ] || { apt-get -qq update; apt-get -qq -y install rabbitmq-server > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 3.10.8 dpkg-query --show rabbitmq-server
+cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge rabbitmq-server=3.10.8
+PATH=$work/conda/bin:$PATH
 python3 -m venv "$work/python"
 "$work/python/bin/pip" -q install rstream==1.1.1
 
@@ -36,7 +33,7 @@ stream.advertised_host = 127.0.0.1
 stream.advertised_port = $stream
 CONF
 epmd -address 127.0.0.1 &
-/usr/lib/rabbitmq/bin/rabbitmq-server > "$work/server.log" 2>&1 &
+rabbitmq-server > "$work/server.log" 2>&1 &
 timeout 180 bash -c "until grep -q 'Starting broker... completed' '$work/server.log'; do sleep 0.2; done"
 grep -o 'RabbitMQ [0-9.]*' "$work/server.log" | sed -n 1p
 

@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
 # rclone bisync: what somebody changes on the other side during the run is overwritten or deleted
 #
-# Seen with  rclone 1.60.1, 1.73.3, and Unison 2.52.1 for comparison. Needs micromamba, which installs rclone. Installs
-#            Debian's package unison if it is missing (as root).
+# Seen with  rclone 1.60.1, 1.73.3, and Unison 2.52.1 for comparison. Needs Debian 12 and micromamba.
 # Expected   A laptop and an office share a folder by "rclone bisync". If both change a file, bisync keeps both
 #            versions. The manual mentions the risk of edits during a run, but presents it as largely solved from
 #            version 1.66 on.
@@ -17,17 +16,20 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-command -v unison > /dev/null || { apt-get -qq update; apt-get -qq -y install unison > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 2.52.1 unison -version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge rclone=1.73.3
+PATH=$work/conda/bin:$PATH
+
+# The script unpacks Debian packages here. apt gets private package lists and runs no update hooks.
+mkdir -p lists/partial
+echo "Dir::State::Lists $work/lists; Dir::Cache $work; APT::Sandbox::User $(id -un); #clear APT::Update;" > apt.conf
+apt-get -qq -c apt.conf update
+apt-get -qq -c apt.conf download unison-2.52='2.52.1-*'
+for package in *.deb; do dpkg -x "$package" debian; done
+PATH=$work/debian/usr/bin:$PATH
+ln -s unison-2.52 debian/usr/bin/unison
+
 export HOME=$work
-micromamba create -y -q -r "$work/conda" -n rclone -c conda-forge rclone=1.73.3 > conda.log 2>&1 ||
-  { cat conda.log; exit 1; }
-PATH=$work/conda/envs/rclone/bin:$PATH
 rclone version > version
 head -n 1 version
 unison -version

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # restic: in containers, "restic unlock" removes the lock of a running backup, which then cannot be restored
 #
-# Seen with  restic 0.14.0, 0.18.1. Needs root. Installs Debian's package restic if it is missing.
+# Seen with  restic 0.14.0, 0.18.1. Needs micromamba and root.
 # Expected   "restic unlock" removes only locks of processes that have ended. So "restic forget --prune" refuses to work
 #            after it if a backup is running.
 # Seen       restic looks for the process if the lock names its own host. In another container it cannot see it, removes
@@ -16,13 +16,9 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -KILL $(jobs -p) 2> /dev/null; wait 2> /dev/null; rm -rf "$work"' EXIT
-command -v restic > /dev/null || { apt-get -qq update; apt-get -qq -y install restic > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version '0.14.0|0.18.1' restic version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge restic=0.18.1
+PATH=$work/conda/bin:$PATH
 restic version
 export HOME=$work RESTIC_REPOSITORY=$work/repository RESTIC_PASSWORD=secret
 

@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
 # Celery, dramatiq, huey: if Redis is away when a task fails, the task is never tried again
 #
-# Seen with  Celery 5.7.0, dramatiq 2.2.1, huey 3.5.5, Redis 7.0.15. Installs Debian's package redis-server if it is
-#            missing (as root).
+# Seen with  Celery 5.7.0, dramatiq 2.2.1, huey 3.5.5, Redis 7.2.11. Needs micromamba.
 # Expected   A task with retries that fails during an outage is tried again after it. That is what retries are for.
 # Seen       Redis is away for 15 seconds. The tasks that need it for their work fail. For the next attempt, the worker
 #            would have to put them into the queue again, which is in the same Redis. That fails, too, and the worker
@@ -15,13 +14,9 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait 2> /dev/null; rm -rf "$work"' EXIT
-command -v redis-server > /dev/null || { apt-get -qq update; apt-get -qq -y install redis-server > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 7.0.15 redis-server --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge redis-server=7.2.11
+PATH=$work/conda/bin:$PATH
 python3 -m venv venv
 PATH=$work/venv/bin:$PATH
 pip -q --disable-pip-version-check install 'celery[redis]==5.7.0' dramatiq==2.2.1 huey==3.5.5 redis==8.2.1
@@ -45,7 +40,8 @@ def pay(tool, order):
     options = {"retry": Retry(ConstantBackoff(1), 60)} if "PATIENT" in os.environ else {}
     shop = redis.Redis(host="127.0.0.1", port=port, **options)
     shop.sadd("started", f"{tool} {order}")
-    time.sleep(2)
+    while not os.path.exists("killed"):  # each task is still running when Redis is killed
+        time.sleep(0.1)
     shop.sadd("paid", f"{tool} {order}")
 
 @app.task(autoretry_for=(Exception,), default_retry_delay=1, max_retries=100)
@@ -73,7 +69,7 @@ start_redis() {
 # await SECONDS SET NUMBER: waits until the set in Redis has so many members.
 await() { timeout "$1" sh -c "until [ \$(redis-cli -p $PORT scard $2) = $3 ]; do sleep 0.1; done"; }
 run() {
-  rm -rf appendonlydir
+  rm -rf appendonlydir killed
   start_redis
   celery -A tasks worker -c 4 > celery.log 2>&1 & workers=$!
   dramatiq tasks --processes 1 --threads 4 > dramatiq.log 2>&1 & workers+=" $!"
@@ -81,6 +77,7 @@ run() {
   python3 -c 'import tasks; tasks.send(range(4))'
   await 60 started 12
   { kill -KILL "$redis"; wait "$redis"; } 2> /dev/null || true
+  touch killed
   sleep 15  # the outage
   start_redis
   python3 -c 'import tasks; tasks.send(["new"])'

@@ -1,27 +1,31 @@
 #!/usr/bin/env bash
 # rsyslog: after a crash it sends a log file again, nearly from its beginning
 #
-# Seen with  rsyslog 8.2302.0 (Debian 12). Installs Debian's package rsyslog if it is missing (as root).
-# Expected   rsyslog follows a file (imfile) and keeps its place in a work directory. After a crash it goes on there, and
-#            repeats a few lines at most.
-# Seen       It had sent all 5030 lines, and idled for a second, when it was killed. After the next start it sends 4875 of
-#            them again. By default it writes its place down near the start and at an orderly end, not in between.
-# Matters    Whoever counts or bills by what arrives counts days of it twice: the repetition grows with the time since the
-#            last orderly stop.
+# Seen with  rsyslog 8.2302.0 (Debian 12).
+# Expected   rsyslog follows a file (imfile) and keeps its place in a work directory. After a crash it goes on there,
+#            and repeats a few lines at most.
+# Seen       It had sent all 5030 lines, and idled for a second, when it was killed. After the next start it sends 4875
+#            of them again. By default it writes its place down near the start and at an orderly end, not in between.
+# Matters    Whoever counts or bills by what arrives counts days of it twice: the repetition grows with the time since
+#            the last orderly stop.
 # Do         Set persistStateInterval="1" on the input. Then no line was repeated in the same test.
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-PATH=$PATH:/usr/sbin
-command -v rsyslogd > /dev/null || { apt-get -qq update; apt-get -qq -y install rsyslog > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 8.2302.0 dpkg-query --show rsyslog
-rsyslogd -v | sed -n '1s, (.*,,p'
 cd "$work"
+
+# The script unpacks Debian packages here. apt gets private package lists and runs no update hooks.
+mkdir -p lists/partial
+echo "Dir::State::Lists $work/lists; Dir::Cache $work; APT::Sandbox::User $(id -un); #clear APT::Update;" > apt.conf
+apt-get -qq -c apt.conf update
+apt-get -qq -c apt.conf download rsyslog='8.2302.0-*' libestr0 libfastjson4
+for package in *.deb; do dpkg -x "$package" debian; done
+PATH=$work/debian/usr/sbin:$PATH
+export LD_LIBRARY_PATH=$work/debian/usr/lib/$HOSTTYPE-linux-gnu
+export RSYSLOG_MODDIR=$LD_LIBRARY_PATH/rsyslog/
+
+rsyslogd -v | sed -n '1s, (.*,,p'
 
 # Sends 5030 lines, is killed, is started again, and gets one more line. Prints how many lines arrived twice.
 repeated() {

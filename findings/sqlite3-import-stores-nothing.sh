@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # sqlite3: if another program reads the database, ".import" stores nothing and reports success
 #
-# Seen with  SQLite 3.40.1, 3.53.4. Installs Debian's package sqlite3 if it is missing (as root). Needs Python 3.
+# Seen with  SQLite 3.40.1, 3.53.4. Needs micromamba and Python 3.
 # Expected   "sqlite3 shop.db '.import --csv orders.csv orders'" stores the orders, or says that the database is locked.
 # Seen       .import writes all rows in one transaction, and does not look whether its COMMIT succeeds. SQLite refuses
 #            it while somebody reads. The shell prints nothing, ends with code 0, and none of the rows is in the table.
@@ -12,13 +12,9 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-command -v sqlite3 > /dev/null || { apt-get -qq update; apt-get -qq -y install sqlite3 > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version '3.40.1|3.53.4' sqlite3 --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge sqlite=3.53.4
+PATH=$work/conda/bin:$PATH
 sqlite3 --version | cut -d' ' -f 1,2
 seq --format='%.0f,a parcel' 1000 > orders.csv
 

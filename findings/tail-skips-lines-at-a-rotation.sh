@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
 # tail -F: when logrotate renames the log, the lines of the next moment are skipped
 #
-# Seen with  GNU coreutils 9.1, logrotate 3.21.0, nginx 1.22.1. Installs Debian's packages nginx-light and logrotate if
-#            they are missing (as root).
+# Seen with  GNU coreutils 9.1, logrotate 3.21.0, nginx 1.22.1. Needs Debian 12.
 # Expected   "tail -F access.log | program" gives the program each line of the log once, also when the log is rotated.
 # Seen       logrotate renames the log and makes a new one. nginx hears of this a moment later, and writes into the old
 #            file until then. tail follows the name: it leaves the old file at once, and these lines with it.
@@ -14,17 +13,17 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(cat "$work/nginx.pid") $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-PATH=$PATH:/usr/sbin
-command -v nginx > /dev/null && command -v logrotate > /dev/null ||
-  { apt-get -qq update; apt-get -qq -y install nginx-light logrotate > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 9.1 tail --version
-require_version 3.21.0 logrotate --version
-require_version 1.22.1 nginx -v
 cd "$work"
+
+# The script unpacks Debian packages here. apt gets private package lists and runs no update hooks.
+mkdir -p lists/partial
+echo "Dir::State::Lists $work/lists; Dir::Cache $work; APT::Sandbox::User $(id -un); #clear APT::Update;" > apt.conf
+apt-get -qq -c apt.conf update
+apt-get -qq -c apt.conf download coreutils='9.1-*' logrotate='3.21.0-*' nginx='1.22.1-*' libpopt0
+for package in *.deb; do dpkg -x "$package" debian; done
+PATH=$work/debian/usr/bin:$work/debian/usr/sbin:$PATH
+export LD_LIBRARY_PATH=$work/debian/usr/lib/$HOSTTYPE-linux-gnu
+
 chmod 755 .  # nginx opens its log as another user
 tail --version | sed -n 1p
 logrotate --version 2>&1 | sed -n 1p

@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
 # Celery, dramatiq: the last task of a group runs while one of the parts is still at work
 #
-# Seen with  celery 5.6.3, dramatiq 2.2.1, redis-py 8.2.1, Redis 7.0.15. Needs Python 3 with venv, and Debian's package
-#            redis-server, which it installs if it is missing (as root).
+# Seen with  celery 5.6.3, dramatiq 2.2.1, redis-py 8.2.1, Redis 7.2.11. Needs micromamba and Python 3 with venv.
 # Expected   Some tasks run side by side, and then one more when all of them are done: a chord in Celery, a group with a
 #            completion callback in dramatiq. A part whose process dies is run again. The last task still waits for each
 #            of the parts.
@@ -18,13 +17,9 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-command -v redis-server > /dev/null || { apt-get -qq update; apt-get -qq -y install redis-server > /dev/null; }
-require_version() {  # 'VERSION|...' COMMAND...
-  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
-    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
-}
-require_version 7.0.15 redis-server --version
 cd "$work"
+micromamba create -y -q -r "$work/mamba" -p "$work/conda" --override-channels -c conda-forge redis-server=7.2.11
+PATH=$work/conda/bin:$PATH
 python3 -m venv python
 python/bin/pip -q install --disable-pip-version-check 'celery[redis]==5.6.3' dramatiq==2.2.1 redis==8.2.1
 
