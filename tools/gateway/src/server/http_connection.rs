@@ -84,7 +84,7 @@ fn server() -> auto::Builder<TokioExecutor> {
         .keep_alive_interval(PING_INTERVAL)
         .max_header_list_size(max_header)
         .max_concurrent_streams(STREAMS_MAX)
-        // By default, h2 closes the connection if the client cancels more than 20 requests that are not accepted yet.
+        // By default, h2 0.4.21 closes the connection if the client cancels over 20 requests that are not accepted yet.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize);
     server
 }
